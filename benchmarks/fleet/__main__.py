@@ -11,7 +11,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
-from benchmarks.fleet import report
+from benchmarks.fleet import limits, report
 from benchmarks.fleet.client import SERVICES
 from benchmarks.fleet.http_group import FileLimitError
 from benchmarks.fleet.page import update_page
@@ -26,6 +26,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = _parse(arguments)
     if given.page is not None:
         _update_page(given.page, report.load(given.json))
+        return
+    if given.check:
+        if not limits.check_limits(given.seconds, with_capacity=given.check == "capacity"):
+            sys.exit("a limit was missed")
         return
     for service, workers in product(given.service, given.workers or [None]):
         run = partial(_run_repeatedly, given, service, workers)
@@ -159,6 +163,12 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add = parser.add_mutually_exclusive_group().add_argument
     add("--page", type=Path, metavar="FILE", help="only update the tables in FILE, and the SVG next to it, from --json")
     add(
+        "--check",
+        choices=["latency", "capacity"],
+        help="compare a command's median with the psycopg service and the previous release, and exit with status 1 if "
+        "a limit is missed; capacity also searches for both capacities; only --seconds applies",
+    )
+    add(
         "--soak",
         action="store_true",
         help="restart each HTTP process and then the server during the run; without --http, restart the server "
@@ -192,7 +202,9 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="roll from a release (%(const)s) to this tree and back",
     )
     given = parser.parse_args(arguments)
-    if given.seconds is None:
+    if given.seconds is None and given.check:
+        given.seconds = limits.SECONDS
+    elif given.seconds is None:
         given.seconds = 1200 if given.soak else 120 if given.overload or given.roll else 60
     if min(given.seconds, given.processes, given.repeat, *given.nodes) < 1:
         parser.error("--nodes, --repeat, --seconds and --processes must be at least 1")

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import resource
 import signal
 import socket
 import time
 from contextlib import ExitStack, suppress
+from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 
 from benchmarks.fleet.plan import HOST, Plan
 from benchmarks.harness import processes
+from benchmarks.harness.releases import start_process
 
 _PATIENCE_S = 60
 _SPARE_FILES = 500
@@ -24,8 +26,9 @@ class FileLimitError(SystemExit):
 class HttpGroup:
     """The uvicorn processes of a run, each on its own port."""
 
-    def __init__(self, stack: ExitStack, url: str, plan: Plan) -> None:
+    def __init__(self, stack: ExitStack, url: str, plan: Plan, release: Path) -> None:
         _raise_file_limit(plan)
+        self._release = release
         self._stack = stack
         self._url = url
         self._plan = plan
@@ -76,18 +79,23 @@ class HttpGroup:
         return int(reservation.getsockname()[1])
 
     def _start(self, port: int) -> BaseProcess:
-        process = multiprocessing.get_context("spawn").Process(target=_serve, args=(self._url, self._plan, port))
-        process.start()
+        process, pipe = start_process(self._release, _serve, self._url, self._plan, port)
+        pipe.close()
         self._stack.callback(process.join)
         self._stack.callback(process.kill)
         return process
 
 
-def _serve(url: str, plan: Plan, port: int) -> None:
-    from benchmarks.fleet import http_app, socket_app  # The other processes need not wait for FastAPI's import.
+def _serve(_pipe: Connection, url: str, plan: Plan, port: int) -> None:
+    # The other processes need not wait for FastAPI's import.
+    from benchmarks.fleet import baseline_socket_app, http_app, socket_app
 
-    serve = socket_app.serve if plan.websockets else http_app.serve
-    serve(url, plan, port)
+    if plan.service == "baseline":
+        baseline_socket_app.serve(url, plan, port)
+    elif plan.websockets:
+        socket_app.serve(url, plan, port)
+    else:
+        http_app.serve(url, plan, port)
 
 
 def _raise_file_limit(plan: Plan) -> None:

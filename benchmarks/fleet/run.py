@@ -61,7 +61,7 @@ class ClientGroup:
         self._plan = plan
         self._lock = threading.Lock()  # Another thread replaces the processes.
         self._retired_cpu = 0.0
-        self.http = HttpGroup(stack, url, plan) if plan.http else None
+        self.http = HttpGroup(stack, url, plan, release) if plan.http else None
         self._members = [self._start(index, release) for index in range(plan.processes)]
         if self.http:
             self.http.wait_until_ready()
@@ -126,10 +126,13 @@ def _call[T](pipes: Sequence[Connection], method: Callable[..., Awaitable[T]], *
         raise RuntimeError("a client process has exited: see its traceback above") from None
 
 
-def run_fleet(plan: Plan, url: str | None, *, reconnect: bool = False) -> Result:
-    """Run a plan in a scratch database, on the server at `url` or else on new local servers."""
+def run_fleet(plan: Plan, url: str | None, *, reconnect: bool = False, library: Path = ROOT) -> Result:
+    """Run a plan in a scratch database, on the server at `url` or else on new local servers.
+
+    `library` is the directory of the release that serves the nodes, unless the plan rolls from one to another.
+    """
     with ExitStack() as stack:
-        release = stack.enter_context(extract_release(plan.roll)) if plan.roll else ROOT
+        release = stack.enter_context(extract_release(plan.roll)) if plan.roll else library
         server: LocalServers | None = None
         if url is None:
             if plan.workers is None:
@@ -263,7 +266,7 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
         damage = _assess_outage(clients, url, deadline)
         _, duplicated = _verify(plan, clients, url)  # A command can come back while the assessment waits.
     http = None
-    if plan.http:
+    if plan.http and plan.service == "library":
         alerts = _read_alerts(url)
         total.marked_lost = len(alerts)
         http = HttpFindings(*audit_alerts(plan, alerts), total.degraded_seconds, generator_cpu)

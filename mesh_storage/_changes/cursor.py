@@ -12,6 +12,8 @@ identifies the tables. A cursor in the format without that identity keeps its fo
 previous release can share it during a rolling upgrade. It is valid only if the change log's table already existed at
 its position.
 
+A cursor for application tables or subclasses of the models ends with their checksums (see `table_states.py`).
+
 `pg_dump` copies the stored transaction ids to a server on which they mean nothing. No transaction stores an id above
 its own, so such an id is recognized by comparing it with its row's `xmin`, even after the new server has passed it. A
 copied id below `xmin` is harmless, because it precedes every cursor of the new database.
@@ -25,6 +27,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import NamedTuple
 
+from mesh_storage._changes.table_states import ALL_DESCRIPTIONS, PATTERN, TableState, decode_state, read_descriptions
 from mesh_storage._changes.types import WATCHABLE, WATCHED
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.errors import CompactedError, ConfigurationError, InvalidInputError
@@ -34,6 +37,7 @@ BEGINNING = "0"
 
 _CURSOR = re.compile(
     r"([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})(?:-([0-9a-f]{1,16}))?\.([0-9A-F]{8})\.(\d{1,20}:\d{1,20}:[\d,]*)"
+    rf"((?:\.{PATTERN})*)"
 )
 _MAX_LENGTH = 2**18
 """The maximum length of a cursor string. A cursor that lists 10,000 running transactions needs only about half of this
@@ -55,6 +59,7 @@ class Cursor(NamedTuple):
     running: tuple[int, ...]
     tables: str | None = None
     """The value of `TABLES`, or None in the format that does not identify the tables."""
+    states: tuple[TableState, ...] = ()
     now: datetime | None = None
     """The database's time. This field is not included in the cursor string."""
     ahead: tuple[int, int] | None = None
@@ -72,7 +77,7 @@ class Cursor(NamedTuple):
 
     def __str__(self) -> str:
         history = self.epoch if self.tables is None else f"{self.epoch}-{self.tables}"
-        return f"{history}.{self.timeline}.{self.snapshot}"
+        return ".".join([history, self.timeline, self.snapshot, *map(str, self.states)])
 
 
 def decode(field: str, cursor: object) -> Cursor | None:
@@ -97,9 +102,10 @@ def _is_snapshot(cursor: Cursor) -> bool:
     )
 
 
-def _read(epoch: str, tables: str | None, timeline: str, snapshot: str) -> Cursor:
+def _read(epoch: str, tables: str | None, timeline: str, snapshot: str, states: str = "") -> Cursor:
     xmin, xmax, running = snapshot.split(":")
-    return Cursor(epoch, timeline, int(xmin), int(xmax), tuple(int(xid) for xid in running.split(",") if xid), tables)
+    xids = tuple(int(xid) for xid in running.split(",") if xid)
+    return Cursor(epoch, timeline, int(xmin), int(xmax), xids, tables, tuple(map(decode_state, states.split(".")[1:])))
 
 
 def find_earliest(cursors: Collection[Cursor]) -> Cursor:
@@ -142,6 +148,7 @@ def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
         xmin=min(now.xmin, xmax),
         xmax=xmax,
         running=tuple(sorted(xid for xid in running if xid < xmax)),
+        states=tuple(description.state for description in read_descriptions(answer.descriptions)),
         now=answer.now,
         ahead=(now.xmax, answer.inserted),
     )
@@ -197,9 +204,11 @@ class CursorRow(NamedTuple):
     created: int
     """The transaction that created the change log's table."""
     now: datetime
+    descriptions: str
+    """The lines that `read_descriptions` parses."""
 
 
-def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
+def select_cursor(latest: str, descriptions: str, asked: Iterable[str] = ()) -> str:
     """Return the SQL that selects a `CursorRow`. `latest` is the SQL for the transaction id of the latest change.
 
     The `written` column reports whether the current transaction has logged a change to a library table or to a table in
@@ -227,7 +236,8 @@ def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
                 SELECT {_select_writer("pg_attribute")} FROM pg_attribute
                 WHERE attrelid = CAST('mesh_changes' AS regclass) AND attnum = -1
             ) AS created,
-            statement_timestamp() AS now
+            statement_timestamp() AS now,
+            {descriptions} AS descriptions
         FROM (SELECT) AS always LEFT JOIN mesh_changes_epoch ON true
     """
 
@@ -312,5 +322,5 @@ LATEST_READ = f"""greatest(
     (SELECT xid FROM mesh_changes WHERE xid < {as_number("pg_snapshot_xmin(pg_current_snapshot())")} AND {IS_LOCAL}
         ORDER BY xid DESC LIMIT 1)
 )"""
-CURSOR = Statement(select_cursor(LATEST))
+CURSOR = Statement(select_cursor(LATEST, ALL_DESCRIPTIONS))
 """Returns the row from which `cursor_of` builds a cursor."""

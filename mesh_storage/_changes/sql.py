@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from copy import deepcopy
-from functools import cache, cached_property
+from functools import cached_property, lru_cache
 from operator import itemgetter
 from typing import Any
 
 from mesh_storage._changes.cursor import LATEST, LATEST_READ, Cursor, CursorRow, cursor_of, select_cursor, select_unseen
-from mesh_storage._changes.tables import Watched, library_table
+from mesh_storage._changes.table_states import join_descriptions, read_descriptions
+from mesh_storage._changes.tables import Watched, escape_colons, library_table
 from mesh_storage._changes.types import EXPIRY, REPOSITORIES, WATCHABLE, WATCHED, Change, Entry, Watchable, name_of
 from mesh_storage._kv.sql import omit_reserved
 from mesh_storage._mapping import validation
@@ -53,6 +54,10 @@ class ChangeQuery:
         self._lost = {table.lost for table in watched if table.lost}
         # Application models are read in text format, as their repositories read them.
         self._binary = all(table.model is None for table in watched)
+        self._described = [table for table in watched if table.description]
+        self._descriptions = join_descriptions([table.description for table in self._described])
+        self.select_cursor = self._statement(select_cursor(LATEST, self._descriptions))
+        """The query for the cursor of a streamed batch."""
         self._first_whole = self._statement(self._with_cursor(self._tables(limited=True), _ALL, LATEST))
         self._next_whole = self._statement(self._with_cursor(self._log(limited=True), _LAST, LATEST_READ))
         self._first_streamed = self._statement(self._select_unlimited(self._tables(limited=False), _ALL))
@@ -80,13 +85,16 @@ class ChangeQuery:
     ) -> list[tuple[Cursor, list[Row]]] | None:
         """Return the new cursor and the change rows for each cursor and prefix, given the result of `select_shared`.
 
-        Return None if the result is incomplete, or a policy applies. Raises the same errors as `read`.
+        Return None if the result is incomplete, a policy applies, or a table has a new partition. Raises the same
+        errors as `read`.
         """
         _, number, changed = self.read(rows, None)
         if number is None or number > LARGEST_WHOLE or self.is_secured(rows):
             return None
         cursor_row = rows[0][: len(CursorRow._fields)]
         following = {since: cursor_of(cursor_row, since) for since in {since for since, _ in positions}}
+        if any(self.list_new_partitions(cursor_row, since) for since in following):
+            return None
         by_prefix: dict[str, list[Row]] = {prefix: [] for _, prefix in positions}
         lengths = {*map(len, by_prefix)}
         for row in changed:
@@ -129,6 +137,34 @@ class ChangeQuery:
         self.check(changed)
         return now, number, changed
 
+    def list_new_partitions(self, row: Row, since: Cursor | None) -> dict[Watched, list[int]]:
+        """Return the OIDs of the partitions that tables have gained after `since`. `row` begins with a `CursorRow`.
+
+        Raises:
+            CompactedError: A table has changed in another way that fires no trigger.
+        """
+        if since is None or not self._described:
+            return {}
+        descriptions = read_descriptions(CursorRow(*row[: len(CursorRow._fields)]).descriptions)
+        new = (description.list_new_partitions(since.states) for description in descriptions)
+        return {table: ids for table, ids in zip(self._described, new, strict=True) if ids}
+
+    def select_unlogged(self, table: Watched, partitions: Iterable[tuple[int, str]]) -> Statement:
+        """Return the query for a row of some partitions that no trigger has logged after the parameter `snapshot`.
+
+        Each partition is given by its OID and the condition that its rows satisfy.
+        """
+        inside = " OR ".join(f"(own.tableoid = {oid} AND {escape_colons(bounds)})" for oid, bounds in partitions)
+        logged = select_unseen("key", _UNLIMITED[0], f"aggregate = '{table.logged}'")
+        statement = self._statement(
+            f"""
+            SELECT {table.key} COLLATE "C" FROM {table.table} WHERE {inside}
+            EXCEPT SELECT key COLLATE "C" FROM ({logged}) AS log LIMIT 1
+            """
+        )
+        statement.is_reused = False
+        return statement
+
     def is_secured(self, rows: Sequence[Row]) -> bool:
         """Return whether row-level security may have hidden rows from `select_whole`."""
         is_secured, *_ = rows[0][len(CursorRow._fields) :]
@@ -165,9 +201,10 @@ class ChangeQuery:
 
         The statement is planned only once, because the CTE `given` hides the parameter values from the planner.
         """
+        cursor = select_cursor(latest, self._descriptions, [*self._names, *self._lost])
         return f"""
             WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), given AS MATERIALIZED ({_GIVEN}),
-            log AS MATERIALIZED ({log}), moment AS MATERIALIZED ({select_cursor(latest, [*self._names, *self._lost])})
+            log AS MATERIALIZED ({log}), moment AS MATERIALIZED ({cursor})
             SELECT moment.*, {self._is_secured()}, {self._number()}, batch.* FROM moment LEFT JOIN LATERAL (
                 {self._batch(changed, *more)}
                 WHERE coalesce((SELECT count(*) FROM log) < (SELECT most FROM given), true) OFFSET 0
@@ -272,7 +309,7 @@ def _entry(watched: Watched) -> str:
     """
 
 
-@cache
+@lru_cache(maxsize=1000)
 def query_of(*watched: Watched, reports_expiry: bool = False) -> ChangeQuery:
     """Return the statements for the given tables. The result is cached, because connections prepare the statements."""
     return ChangeQuery(watched, reports_expiry=reports_expiry)

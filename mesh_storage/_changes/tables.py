@@ -12,6 +12,7 @@ from psycopg import sql
 from psycopg.pq import Format
 from sqlalchemy import DateTime
 
+from mesh_storage._changes.table_states import select_description
 from mesh_storage._changes.types import (
     OF_PARTITIONS,
     ROWS,
@@ -59,6 +60,8 @@ class Watched:
     is_as_known: str = ""
     """The SQL condition that the table's columns have not changed since they were read from the catalog. The condition
     is empty for library tables, whose columns are fixed."""
+    description: str = ""
+    """SQL for the table's line of `table_states.py`. It is empty unless the application has defined any columns."""
 
     model: Any = None
     """The model class for the table's rows, if the caller specified the table by its model."""
@@ -89,9 +92,15 @@ def library_table(name: str, model: Any = None) -> Watched:
         live = "node_states.lost_at IS NOT NULL"
     elif "expires_at" in table.c:
         live = f"({name}.expires_at IS NULL OR {name}.expires_at > (SELECT now FROM clock))"
+    description = ""
+    if added := [column.name for column in stored if column not in LIBRARY_OBJECTS]:
+        # The library's own migrations keep the cursors valid, so only the columns of a subclass count.
+        is_added = escape_colons(f"attname IN ({', '.join(map(_literal, added))})")
+        description = select_description(f"CAST('{table.name}' AS regclass)", columns=is_added)
     return Watched(
         name=name,
         model=model,
+        description=description,
         logged=name,
         alias=name,
         table=f"{table.name} AS {name}",
@@ -107,6 +116,10 @@ def library_table(name: str, model: Any = None) -> Watched:
 def quoted(name: str) -> str:
     """Quote a column name, and escape its colons so that SQLAlchemy does not treat them as bind parameters."""
     return sql.Identifier(name).as_string().replace(":", "\\:")
+
+
+def _literal(text: str) -> str:
+    return sql.Literal(text).as_string()
 
 
 def _columns(relation: str) -> str:
@@ -235,19 +248,29 @@ def _app_table(table: _CatalogRow, model: Any) -> AppTable:
     if model is not None:
         selected = [f"own.{quoted(column.name)}" for column in model_of(model).columns.values()]
     columns = [f"{expression} AS c{number}" for number, expression in enumerate(selected, start=1)]
+    # The name may belong to another table by now, if a migration has swapped them.
+    is_same_table = escape_colons(f"CAST({_literal(table.place)} AS regclass) = {table.oid}::oid")
+    content = f"""(
+        SELECT sum(hashtextextended(CAST(ROW({", ".join(selected)}) AS text), 0))
+        FROM {escape_colons(table.place)} AS own WHERE own.tableoid <> ALL(family.logged)
+    )"""
     return AppTable(
         name=table.name,
         model=model,
         logged=logged,
         alias=alias,
-        table=_plain(f"{table.place} AS own"),
-        key=_plain(table.key or ""),
+        table=escape_colons(f"{table.place} AS own"),
+        key=escape_colons(table.key or ""),
         # Equal values such as 1.0 and 1.00 have different text forms, so the key is also compared as text.
-        has_key=_plain(" AND ".join([*equal, f"{table.key} = changed.key"])),
+        has_key=escape_colons(" AND ".join([*equal, f"{table.key} = changed.key"])),
         columns=("true AS c0", *columns),
         readable=tuple(f"{alias}.c{number}" for number in range(len(columns) + 1)),
         lost=str(table.oid),
-        is_as_known=f"{_columns(str(table.oid))} = '{table.columns}' AND NOT row_security_active({table.oid}::oid)",
+        is_as_known=(
+            f"{is_same_table} AND {_columns(str(table.oid))} = '{table.columns}' "
+            f"AND NOT row_security_active({table.oid}::oid)"
+        ),
+        description=select_description(str(table.oid), content=content),
         names=tuple(table.names),
         json=tuple(kind in (_JSONB.oid, _JSONB.array_oid) for kind in table.types),
     )
@@ -271,6 +294,6 @@ def _decode_column(received: list[str | None]) -> list[JSON]:
     return [None if value is None else next(values) for value in received]
 
 
-def _plain(names: str) -> str:
+def escape_colons(names: str) -> str:
     """Escape the colons in SQL identifiers so that SQLAlchemy does not treat them as bind parameters."""
     return names.replace(":", "\\:")

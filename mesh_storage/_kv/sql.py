@@ -15,6 +15,12 @@ _FOUND = f"key = :key AND {_LIVE}"
 _EXPECTED = f"{_FOUND} AND version = :expected_version"
 # Use `excluded.updated_at` as the current time, because Citus does not accept volatile functions in ON CONFLICT.
 _HAS_EXPIRED = "entry.expires_at <= excluded.updated_at"
+IS_LEASE = "(expires_at IS NOT NULL AND created_at = updated_at + interval '1 microsecond')"
+"""The SQL condition that a state entry is a lease.
+
+A lease is marked by a creation time just after its update time. Unlike a column, that mark survives a renewal, but no
+other write, even one by a client that knows nothing of leases.
+"""
 _LAST_CHARACTER = "\U0010ffff"
 _SURROGATES = range(0xD800, 0xE000)
 
@@ -36,7 +42,9 @@ class VersionedEntries[M: Base](KeyValueStatements[M]):
         self.slice_range = self._build_slice(in_order)
         self.all = Statement(f"SELECT {key}, {value} {in_order}", plan=Plan.LISTING)
         self.count_range = Statement(f"SELECT count(*) {self.in_range}", plan=Plan.LISTING)
-        self.delete_range = Statement(f"DELETE {self.in_range}", plan=Plan.LISTING)
+        # The holder of a deleted lease would go on working until its next renewal, beside the next holder.
+        deletable = f"NOT {IS_LEASE}" if model is StateEntry else "true"
+        self.delete_range = Statement(f"DELETE {self.in_range} AND {deletable}", plan=Plan.LISTING)
         self.delete_range.may_write = lambda bounds, key: bounds["start"] <= key[0] < bounds["stop"]
 
 
@@ -133,3 +141,29 @@ def omit_reserved(key: str, stop: str) -> str:
 STATE = ExpiringEntries(StateEntry)
 RUNTIME_CONFIG = ExpiringEntries(ConfigEntry)
 ROUTING_TABLE = VersionedEntries(RoutingEntry)
+
+MARK_LEASE = Statement(
+    """
+    UPDATE mesh_state
+    SET updated_at = statement_timestamp(), created_at = statement_timestamp() + interval '1 microsecond'
+    WHERE key = :key RETURNING version, updated_at
+    """,
+    plan=Plan.ONE_ROW,
+)
+"""Makes a state entry satisfy `IS_LEASE`, and gives it a new version."""
+READ_LEASE_EXPIRY = Statement(
+    f"SELECT expires_at FROM mesh_state WHERE {_FOUND} AND version = :version", plan=Plan.ONE_ROW, version="bigint"
+)
+RENEW_LEASES = Statement(
+    f"""
+    UPDATE mesh_state SET expires_at = {CLOCK_TIMESTAMP} + :ttl WHERE key = ANY(ARRAY(
+        SELECT key FROM mesh_state
+        WHERE key = ANY(:key) AND version = (:version)[array_position(:key, CAST(key AS text))] AND {_LIVE}
+        FOR NO KEY UPDATE SKIP LOCKED
+    )) RETURNING key, version
+    """,
+    key="text[]",
+    version="bigint[]",
+    ttl="interval",
+)
+"""Extends the leases that still have their versions. It skips locked ones, which would delay all the others."""

@@ -41,9 +41,10 @@ class LeaseTerm:
     ) -> None:
         self.process = Process.current
         self.token = token
-        self._name = name
+        self.name = name
         self._seconds = seconds
-        self._end = asked + seconds
+        self.renewed_at = asked
+        """The `clock.now()` time at which the last successful request was sent."""
         self._is_stopping = is_stopping
         self._is_released = False
         self.over = False
@@ -56,7 +57,7 @@ class LeaseTerm:
         """Seconds until the lease expires unless it is renewed. 0 after the lease has ended, and in a forked child."""
         if self.over or self.process.is_inherited:
             return 0.0
-        return max(0.0, self._end - now())
+        return max(0.0, self.renewed_at + self._seconds - now())
 
     @property
     def is_lost(self) -> bool:
@@ -78,12 +79,12 @@ class LeaseTerm:
 
     def raise_if_lost(self) -> None:
         if self.is_lost:
-            raise ConflictError(f"the lease {self._name!r} was lost; stop its work, and acquire it again")
+            raise ConflictError(f"the lease {self.name!r} was lost; stop its work, and acquire it again")
 
     def renew(self, asked: float) -> None:
         """Restart the timer from `asked`, the time of the renewal request. An expired lease stays expired."""
         if self.left:
-            self._end = asked + self._seconds
+            self.renewed_at = max(self.renewed_at, asked)
 
     def lose(self) -> None:
         self._is_released = False

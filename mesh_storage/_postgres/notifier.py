@@ -46,6 +46,7 @@ _CHECK_S = 5.0
 """The interval at which the connection is tested, because a failover may leave it silent instead of closing it."""
 _FIRST_RETRY_S = 0.05
 _LONGEST_RETRY_S = 2.0
+_RESTART_S = 0.5
 _SILENT_FAILURES = 3
 _GIVE_WAY_S = 30.0
 _JOIN_S = 0.5
@@ -96,6 +97,7 @@ class Notifier:
         self._thread: threading.Thread | None = None
         self._alarm: socket.socket | None = None
         self._retry_at = -math.inf
+        self._restart_at = -math.inf
         self._connection: psycopg.Connection[Any] | None = None
         self._backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
 
@@ -110,7 +112,7 @@ class Notifier:
 
     def announce(self, channels: Channels) -> None:
         """Notify channels in the background, for a commit on a server to which no reader listens."""
-        if not channels <= self._pending:
+        if not channels <= self._pending or self._alarm is None:
             self._pending |= channels
             self._is_sender = True
             self._wake_thread()
@@ -127,6 +129,11 @@ class Notifier:
         listener.patience = patience
         if not channels <= self._wanted or self._alarm is None:
             self._wanted |= channels
+            self._wake_thread()
+
+    def resume(self) -> None:
+        """Start the thread if that has failed before. Waiting readers call this whenever they poll."""
+        if self._alarm is None:
             self._wake_thread()
 
     def forget(self, owner: object) -> None:
@@ -163,17 +170,23 @@ class Notifier:
         if (alarm := self._alarm) is not None:
             with suppress(OSError):  # The buffer is full, or the thread is ending and will check for work again.
                 alarm.send(b"\0")
-        elif self._has_work() and self._running.acquire(blocking=False):
+        elif self._has_work() and clock.now() >= self._restart_at and self._running.acquire(blocking=False):
             thread = threading.Thread(target=Context().run, args=(self._run,), name="mesh_storage notify", daemon=True)
             try:
                 thread.start()
             except RuntimeError as error:
-                self._warn(error)
+                self._postpone_start(error)
             else:
                 self._thread = thread
         elif self._must_disconnect() and self._running.acquire(blocking=False):
             self._disconnect()
             self._finish()
+
+    def _postpone_start(self, error: Exception) -> None:
+        """Let a later call start the thread, because the process has run out of threads or file descriptors."""
+        self._warn(error)
+        self._restart_at = clock.now() + _RESTART_S
+        self._running.release()
 
     def _finish(self) -> None:
         """Give up the connection, and then act on the requests that have arrived in the meantime."""
@@ -190,7 +203,7 @@ class Notifier:
         try:
             alarms, alarm = socket.socketpair()
         except OSError as error:
-            self._warn(error)
+            self._postpone_start(error)
             return
         with alarms, alarm, suppress(_ForkedError):
             alarm.setblocking(False)

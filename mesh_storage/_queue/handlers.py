@@ -93,6 +93,8 @@ def is_from_application(error: Exception) -> bool:
 def find_raise_location(error: Exception) -> str:
     """Return the file and line in the handler's code where an exception was raised, ignoring library frames."""
     frames = traceback.extract_tb(error.__traceback__)
+    if not frames:  # An exception group may contain an error that was never raised.
+        return "an unknown place"
     first, *called = [frame for frame in frames if not frame.filename.startswith(_PACKAGE)] or frames
     handler_directory = f"{Path(first.filename).parent}{os.sep}"
     last = first

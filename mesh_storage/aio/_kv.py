@@ -189,7 +189,10 @@ class AsyncVersionedRepository[M: Base](AsyncEntryRepository[M]):
 
     @autocommits
     async def delete_prefix(self, prefix: str) -> int:
-        """Delete all entries whose key starts with `prefix` in one statement, and return how many were deleted."""
+        """Delete all entries whose key starts with `prefix` in one statement, and return how many were deleted.
+
+        A lease that is held stays.
+        """
         return await self._transaction.execute(self._statements.delete_range, key_range(prefix))
 
     async def _explain_failed_update(self, key: str, expected: int | None, /) -> MeshStorageError:

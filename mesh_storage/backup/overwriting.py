@@ -28,7 +28,7 @@ from mesh_storage.models import table_names
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import frozen_sql
 from mesh_storage.schema.migrations.runner import IN_USE
-from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows, value
+from mesh_storage.schema.sql_helpers import Driver, execute, oid_of, quoted, rows, value
 from mesh_storage.schema.table_lookup import Location
 from mesh_storage.schema.triggers import library_tables as library_triggers
 
@@ -212,7 +212,7 @@ def begin_log(connection: Driver, revision: str, *, created: bool) -> None:
 
 def check_columns(connection: Driver, table: str, backed_up: Sequence[str]) -> None:
     """Raise an error if the backup contains columns that the existing table does not have."""
-    columns = column(connection, _COLUMNS, table)
+    columns = catalog.list_stored_columns(connection, table)
     if absent := [f"{table}.{name}" for name in backed_up if name not in columns]:
         raise ConflictError(
             f"the backup has columns that the tables lack: {', '.join(absent)}; {UNCHANGED}. Add them, or restore "
@@ -337,10 +337,6 @@ _TRIGGERS = """
         END, tgname)
     FROM pg_trigger WHERE NOT tgisinternal AND tgrelid = ANY(%(oids)s::oid[])
     ORDER BY (SELECT count(*) FROM pg_partition_ancestors(tgrelid))
-"""
-_COLUMNS = """
-    SELECT attname FROM pg_attribute
-    WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
 """
 _SEQUENCES = """
     SELECT format(

@@ -98,7 +98,7 @@ def test_truncate_of_app_table_invalidates_cursors_only_for_that_table(storage: 
     assert since(storage, None, ["sites"]).changes == []
 
 
-def test_watch_reflects_column_changes_made_by_alter_table(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_starts_again_with_the_new_columns_after_alter_table(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("sites", poll=POLL)
     next(watch)
     for change, name, value in (
@@ -107,9 +107,12 @@ def test_watch_reflects_column_changes_made_by_alter_table(storage: MeshStorage,
         ("RENAME name TO called", "called", "north"),
         ("DROP region", "called", "north"),
     ):
-        raw.execute(f"ALTER TABLE sites {change}; UPDATE sites SET id = id WHERE id = 1".encode())
-        ((key, entry),) = rows(next(watch)).items()
-        assert (key, entry[name]) == ("1", value), change
+        raw.execute(f"ALTER TABLE sites {change}".encode())
+        with pytest.raises(CompactedError, match="without firing its triggers"):
+            next(watch)
+        watch = storage.watch("sites", poll=POLL)
+        entry = rows(next(watch))["1"]
+        assert entry[name] == value, change
     assert entry == {"id": 1, "called": "north"}
 
 

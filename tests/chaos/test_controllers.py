@@ -1,24 +1,28 @@
-"""Run three controllers while they and the server are killed, frozen and restarted."""
+"""Run three controllers while they and the server are killed, frozen, restarted, cut off and replaced."""
 
 import os
 import random
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections import defaultdict
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
+from pathlib import Path
 
 import psycopg
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from mesh_storage import MeshStorage, schema
 from tests.chaos.controller import NAME
 from tests.chaos.failures import SEED
 from tests.support.helpers import node
-from tests.support.postgres_servers import execute, new_server, unused_port
+from tests.support.postgres_servers import execute, new_cluster, new_server, reconfigure, unused_port
 from tests.support.processes import ROOT, eventually, status
+from tests.support.tcp_proxy import PORT, SilencingRelay, relayed
 from tests.support.timing import assert_best_time
 
 pytestmark = pytest.mark.heavy
@@ -42,10 +46,10 @@ WRITES = f"""
 class ControlPlane:
     """Three controllers and their server. Each fault returns the seconds from the recovery until a leader acts."""
 
-    def __init__(self, server, api, log):
+    def __init__(self, server, api, log, *, url=None, ttl=TTL_S, writers=0):
         self._server = server
         self._freeze_request = log.with_name("freeze")
-        arguments = [server.url, str(TTL_S), api, self._freeze_request]
+        arguments = [url or server.url, str(ttl), api, self._freeze_request, str(writers)]
         self._command = [sys.executable, "-m", "tests.chaos.controller", *arguments]
         self._log = log
         self._random = random.Random(SEED)
@@ -58,6 +62,9 @@ class ControlPlane:
                 process = subprocess.Popen(self._command, cwd=ROOT, **pipes)
             self.processes[process.pid] = process
             assert process.stdout.readline() == b"ready\n", self._log.read_text()[-3000:]
+
+    def follow(self, server):
+        self._server = server
 
     def close(self):
         for process in self.processes.values():
@@ -178,3 +185,59 @@ def test_no_deposed_leader_commits_and_a_leader_follows_each_recovery(programs, 
     assert [(token, current) for token, current in writes if token != current] == []
     assert holders == []
     assert fenced or api == "async", "no deposed leader tried to commit"  # Under asyncio, the loss may cancel it first.
+
+
+def start_relay(stack, server):
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    relay = stack.enter_context(relayed(make_conninfo(**server.connect), directory, SilencingRelay))
+    for path in (directory, directory / f".s.PGSQL.{PORT}"):
+        path.chmod(0o777)  # The standby may run under another account.
+    return relay, directory
+
+
+def move_standby_away(stack, cluster):
+    """Add 10 ms to each round trip between the primary and its synchronous standby."""
+    relay, directory = start_relay(stack, cluster.primary)
+    relay.delay = 0.005
+    ((source,),) = execute(cluster.standby, "SHOW primary_conninfo")
+    distant = psycopg.sql.Literal(f"{source} host={directory} port={PORT}").as_string()
+    reconfigure(cluster.standby.connect, f"ALTER SYSTEM SET primary_conninfo = {distant}")
+    assert eventually(lambda: relay.accepted)
+
+
+@pytest.mark.timeout(SECONDS + 400)
+@pytest.mark.parametrize("api", ["sync", "async"])
+def test_busy_leader_outlasts_silent_connections_and_its_work_resumes_after_a_failover(programs, tmp_path, api):
+    ttl = 5
+    log = tmp_path / "log"
+    chance = random.Random(SEED)
+    with ExitStack() as stack:
+        cluster = stack.enter_context(new_cluster(programs))
+        schema.upgrade(cluster.url)
+        execute(cluster.primary, WRITES)
+        with MeshStorage.open(cluster.url) as storage:
+            storage.nodes.add(node(port=1))
+        move_standby_away(stack, cluster)
+        relay, _ = start_relay(stack, cluster.primary)
+        plane = ControlPlane(cluster.primary, api, log, url=relay.url, ttl=ttl, writers=8)
+        stack.enter_context(closing(plane)).start()
+
+        plane.wait_for_leader()
+        end = time.monotonic() + SECONDS
+        while time.monotonic() < end:
+            time.sleep(chance.uniform(ttl / 2, ttl))  # A second fault within one renewal could use up the lease.
+            if marker := chance.choice([None, b"COMMIT", NAME.encode()]):
+                relay.silence_next(marker)
+            else:
+                relay.silence_all()
+            assert plane.time_recovery() < ttl + 2
+        assert execute(cluster.primary, "SELECT count(DISTINCT token) FROM writes") == [(1,)], log.read_text()[-3000:]
+
+        cluster.primary.stop(signal.SIGKILL)
+        cluster.promote()
+        relay.point_at(make_conninfo(**cluster.primary.connect))
+        plane.follow(cluster.primary)
+        assert plane.time_recovery() < ttl + 2
+        assert all(process.poll() is None for process in plane.processes.values()), log.read_text()[-3000:]
+        assert execute(cluster.primary, "SELECT token FROM writes WHERE token <> token_at_commit") == []
+        assert execute(cluster.primary, "SELECT count(*) > 100 FROM writes WHERE port IS NULL") == [(True,)]

@@ -163,17 +163,19 @@ def test_lease_takeover_waits_for_fenced_commit_in_progress(
         storage.lease("leader", b"a", ttl=HOUR) as lease,
         ThreadPoolExecutor(2) as threads,
         psycopg.connect(mesh_storage_url) as gate,
-        psycopg.connect(mesh_storage_url) as usurper,
     ):
         gate.execute("SELECT pg_advisory_xact_lock(7)")
         committing = threads.submit(storage.run, work, lease=lease, isolation=isolation, attempts=1)
         assert eventually(lambda: raw.execute(waiting).rowcount >= 1)
-        taking = threads.submit(put, usurper, "leader", b"b")
+        raw.execute("UPDATE mesh_state SET expires_at = now()")
+        successor = storage.lease("leader", b"b", ttl=HOUR)
+        taking = threads.submit(successor.__enter__)
         assert eventually(lambda: raw.execute(waiting).rowcount >= 2)
         assert not taking.done()
         gate.commit()
         committing.result(30)
         taking.result(30)
+        successor.__exit__(None, None, None)
     assert there(raw) == 1
 
 

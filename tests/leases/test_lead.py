@@ -13,10 +13,12 @@ from sqlalchemy import text
 
 from mesh_storage import (
     ClosedError,
+    ConfigurationError,
     ConflictError,
     InvalidInputError,
     MeshStorage,
     MeshStorageError,
+    SchemaMismatchError,
     SerializationError,
     UnavailableError,
 )
@@ -184,12 +186,15 @@ def test_lead_campaigns_again_if_a_fenced_commit_meets_the_loss_before_a_renewal
         (ExceptionGroup("tasks", [ConflictError("x"), KeyError("x")]), True, True),
         (KeyError("x"), True, True),
         (KeyError("x"), False, True),
-        (ConflictError("x"), False, True),
+        (ConflictError("x"), False, False),
+        (ConfigurationError("x"), True, True),
+        (SchemaMismatchError("x"), False, True),
+        (ExceptionGroup("tasks", [ConflictError("x"), ConfigurationError("x")]), False, True),
         (ClosedError("another storage"), False, True),
-        (ExceptionGroup("tasks", [ConflictError("x")]), False, True),
+        (ExceptionGroup("tasks", [ConflictError("x")]), False, False),
     ],
 )
-def test_lead_counts_only_storage_errors_after_a_loss_as_that_loss(storage, raw, error, is_lost, propagates):
+def test_lead_calls_work_again_only_after_a_storage_error_that_can_pass(storage, raw, error, is_lost, propagates):
     calls = []
 
     def work(lease):
@@ -216,7 +221,7 @@ def test_lead_does_not_campaign_if_stop_is_already_set(storage, create_event):
 
 @pytest.mark.parametrize("ending", ["stop", "close"])
 def test_lead_returns_when_ended_during_the_campaign(storage, raw, ending):
-    storage.state.put("leader", b"other")
+    storage.state.put("leader", b"other", ttl=HOUR)
     terms = Terms()
     with executed() as statements, leading(storage, terms) as (result, stop):
         assert eventually(lambda: statements)
@@ -419,7 +424,7 @@ def test_async_lead_cancels_work_again_for_a_further_reason(mesh_storage_url, ra
 
 def test_async_lead_can_be_cancelled_during_the_campaign(mesh_storage_url, raw):
     async def scenario(storage):
-        await storage.state.put("leader", b"other")
+        await storage.state.put("leader", b"other", ttl=HOUR)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(storage.lead("leader", b"a", coroutine_work, ttl=HOUR), 0.1)
         assert read_holder(raw) == b"other"

@@ -659,7 +659,10 @@ def compare_runs(seed, world, storage, admin):
     report = [f"Seed {seed}", *map(repr, world.shapes)]
     for one, other in zip(precompiled, flushed, strict=False):
         report.append(f"{one.step} {' '.join(map(str, one.arguments))} -> {one.outcome}")
-        if differences := [*find_differences(world, one, other)]:
+        differences = [*find_differences(world, one, other)]
+        if world.has_tree and one.error and differences and all(text.startswith("#") for text in differences):
+            break  # Chance has decided which objects the flush wrote before it failed.
+        if differences:
             report += ["Precompiled != flushed:", *differences, f"Errors: {one.error!r}, {other.error!r}"]
             raise AssertionError("\n".join(report))
     failures = sum(observation.error is not None for observation in precompiled)

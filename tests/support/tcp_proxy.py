@@ -6,6 +6,7 @@ import re
 import select
 import socket
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
@@ -110,6 +111,46 @@ class Relay:
             while some := one.recv(65536):
                 self._passing.wait()
                 other.sendall(some)
+        with suppress(OSError):
+            other.shutdown(socket.SHUT_RDWR)
+
+
+class SilencingRelay(Relay):
+    """Can delay all data, and can let connections go silent: they then forward nothing, but stay open."""
+
+    delay = 0.0
+    accepted = 0
+
+    def __init__(self, url: str, directory: Path) -> None:
+        super().__init__(url, directory)
+        self.silenced: set[socket.socket] = set()
+        self._markers: list[bytes] = []
+
+    def point_at(self, url: str) -> None:
+        """Forward new connections to another server."""
+        self._server = {name: str(value) for name, value in conninfo_to_dict(url).items()}
+
+    def silence_next(self, marker: bytes) -> None:
+        """Silence the next connection that sends these bytes."""
+        self._markers.append(marker)
+
+    def silence_all(self) -> None:
+        """Silence the present connections, as a firewall does that has lost its state."""
+        self.silenced.update(self._open.copy())
+
+    def _forward(self, client: socket.socket, server: socket.socket) -> None:
+        self.accepted += 1
+        super()._forward(client, server)
+
+    def _copy(self, one: socket.socket, other: socket.socket) -> None:
+        with suppress(OSError):
+            while data := one.recv(65536):
+                if self._markers and self._markers[0] in data:
+                    self._markers.clear()
+                    self.silenced |= {one, other}
+                time.sleep(self.delay)
+                if one not in self.silenced:
+                    other.sendall(data)
         with suppress(OSError):
             other.shutdown(socket.SHUT_RDWR)
 

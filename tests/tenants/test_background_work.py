@@ -1,10 +1,12 @@
 """Maintenance, leases and periodic tasks in a database whose tables have a tenant column."""
 
 import threading
+from contextlib import ExitStack
 
 import pytest
 
-from mesh_storage import ConflictError, Message
+from mesh_storage import ConfigurationError, ConflictError, Message
+from tests.support.both_apis import unwrapped
 from tests.tenants.conftest import acting_as
 
 pytestmark = pytest.mark.one_server
@@ -51,6 +53,26 @@ def test_lease_of_another_tenant_raises_at_once(storage, wait):
     error = pytest.raises(ConflictError, match=r"'leader'.*unique across tenants")
     with acting_as("blue"), error, storage.lease("leader", b"blue", ttl=30, wait=wait):
         pass
+
+
+def test_lead_raises_if_a_policy_hides_its_lease_from_a_fenced_commit(storage, raw):
+    calls = []
+
+    def work(lease):
+        calls.append(lease)
+        with acting_as("red"):
+            storage.run(lambda uow: uow.state.put("red/plan", b""), lease=unwrapped(lease))
+
+    with acting_as("system"), pytest.raises(ConfigurationError, match="hides the lease 'leader'"):
+        storage.lead("leader", b"a", work, ttl=3600)
+    assert len(calls) == 1
+    assert raw.execute("SELECT key FROM mesh_state").fetchall() == []
+
+
+def test_lease_is_released_as_the_tenant_that_acquired_it(storage, raw):
+    with acting_as("system"), ExitStack() as later, storage.lease("leader", b"a", ttl=3600):
+        later.enter_context(acting_as("red"))
+    assert raw.execute("SELECT key FROM mesh_state").fetchall() == []
 
 
 def test_task_with_another_tenants_name_is_rejected(storage):

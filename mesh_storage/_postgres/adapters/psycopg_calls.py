@@ -108,3 +108,16 @@ def reading_buffered_data[T](gen: PQGen[T], is_readable: Callable[[], object]) -
     except StopIteration as end:
         result: T = end.value
         return result
+
+
+def calling_while_idle[T](gen: PQGen[T], callback: Callable[[], None]) -> PQGen[T]:
+    """Run a psycopg generator, and call `callback` whenever an interval of the wait has passed without any data."""
+    try:
+        state = next(gen)
+        while True:
+            if not (ready := (yield state)):
+                callback()
+            state = gen.send(ready or Ready.NONE)
+    except StopIteration as end:
+        result: T = end.value
+        return result

@@ -63,6 +63,11 @@ def start[*Ts, T](_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> Futur
     return in_thread(partial(work, *args))
 
 
+def start_or_undo[T](_owner: object, work: Callable[[], T], undo: Callable[[T], None]) -> Future[T]:
+    """Like `start`, but pass the result to `undo` if a signal interrupts this call, because no caller can get it."""
+    return in_thread(work, undo=undo)
+
+
 def start_detached(work: Callable[[], None], clean_up: Callable[[], None]) -> None:
     """Start a background thread that serves many callers, and therefore inherits no context variables."""
 
@@ -155,6 +160,11 @@ def uninterrupted[*Ts, T](_owner: object, work: Callable[[*Ts], T], *args: *Ts) 
     return work(*args)
 
 
+def run_in_context[*Ts, T](context: Context, work: Callable[[*Ts], T], *args: *Ts) -> T:
+    """Call `work` with a copy of other context variables, such as those that select a tenant."""
+    return context.copy().run(work, *args)
+
+
 def run_gracefully[T](work: Callable[[], T], _ending: Callable[[], None]) -> T:
     """Call `work` directly. The async API asks it to stop gracefully if the calling task is cancelled."""
     return work()
@@ -163,8 +173,8 @@ def run_gracefully[T](work: Callable[[], T], _ending: Callable[[], None]) -> T:
 def run_cancellable[T](
     work: Callable[[], T], _reasons: Sequence[Callable[[], bool]], _interval: float, _ending: Callable[[], None]
 ) -> T | None:
-    """Call `work` directly, because a thread cannot be cancelled. The async API cancels it for each of the reasons."""
-    return work()
+    """Call `work` with a copy of the context, as the async API does. Only that API can cancel it for the reasons."""
+    return copy_context().run(work)
 
 
 class Wakeup:

@@ -88,7 +88,11 @@ def connecting(parameters: Mapping[str, Any], seconds: float | None, *, waits_at
             except InvalidStateError:
                 pgconn.finish()
 
-    threading.Thread(target=connect, name="mesh_storage connect", daemon=True).start()
+    try:
+        threading.Thread(target=connect, name="mesh_storage connect", daemon=True).start()
+    except BaseException:  # A signal can interrupt the wait for the thread, which then connects anyway.
+        abandon(future)
+        raise
     return future
 
 

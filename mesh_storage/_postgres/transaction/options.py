@@ -140,6 +140,8 @@ class Fence(NamedTuple):
     token: int
     on_loss: Callable[[], None]
     """Tells the holder that a commit has found the lease lost, which its next renewal would notice only later."""
+    is_held: Callable[[], Any]
+    """Asks the server whether the lease is held, as the tenant that acquired it. The async API awaits the result."""
     confirmed_until: datetime | None = None
     """The expiry time that another connection has just read, for a transaction whose snapshot may predate a renewal."""
 
@@ -150,17 +152,17 @@ class Fence(NamedTuple):
         The statement is sent together with the COMMIT, which the server skips after an error. The statement divides by
         zero because plain SQL has no other simple way to raise an error.
 
-        With a snapshot, FOR SHARE would fail after a renewal, whereas FOR KEY SHARE fails only after a takeover or a
-        release. A sequential scan would make unrelated serializable transactions conflict.
+        FOR KEY SHARE makes a takeover or a release wait, but not a renewal, which overlapping commits would otherwise
+        delay until the lease expires. A sequential scan would make unrelated serializable transactions conflict.
         """
         check = b"""
-            WITH held AS MATERIALIZED (SELECT FROM mesh_state WHERE key = %b AND version = %d AND %b)
+            WITH held AS MATERIALIZED (SELECT FROM mesh_state WHERE key = %b AND version = %d AND %b FOR KEY SHARE)
             SELECT 1 / count(*) FROM held
         """
-        is_held = b"(expires_at IS NULL OR expires_at > clock_timestamp()) FOR SHARE"
+        is_held = b"(expires_at IS NULL OR expires_at > clock_timestamp())"
         if self.confirmed_until is not None:
             check = b"SELECT set_config('enable_seqscan', 'off', true);" + check
-            is_held = b"clock_timestamp() < '%b' FOR KEY SHARE" % self.confirmed_until.isoformat().encode()
+            is_held = b"clock_timestamp() < '%b'" % self.confirmed_until.isoformat().encode()
         return check % (sql.Literal(self.name).as_bytes(None), self.token, is_held)
 
     def conflict(self, present: StateEntry | None) -> ConflictError | None:

@@ -4,26 +4,29 @@ There is no background task. One of the waiting watches is the driver. It waits 
 changes for all that are waiting, and wakes only those that have any. A watch whose caller is busy takes no part, and
 later resumes from its own cursor, so it neither delays the others nor accumulates changes.
 
-The shared query is only an optimization. If it fails, is too large, or might return rows that a watch must not see,
-each watch is woken to read for itself, in its own context.
+The shared query is only an optimization. If it fails, is late, is too large, or might return rows that a watch must not
+see, each watch is woken to read for itself, in its own context.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from mesh_storage._changes.cursor import Cursor
+from mesh_storage._changes.ending import Ending
 from mesh_storage._changes.sql import ChangeQuery
 from mesh_storage._postgres.channels import Channels
 from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._util import clock
 from mesh_storage._util.fork_safety import Process
-from mesh_storage.aio._changes.waiter import AsyncWaiter, Pacing
+from mesh_storage.aio._changes.waiter import STOP_CHECK_S, AsyncWaiter, Pacing
 from mesh_storage.aio._concurrency.primitives import AsyncAlarms, AsyncSignal, for_other_threads
 from mesh_storage.aio._postgres.pool import AsyncPool, WaitersBusyError
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -32,8 +35,12 @@ from mesh_storage.errors import MeshStorageError
 
 logger = logging.getLogger("mesh_storage")
 
-_POLLING = TransactionOptions(read_only=True, overflow=True)
-_LOCK_TIMEOUT_MS = 500
+_SHARED = TransactionOptions(read_only=True, overflow=True, timeout=1.0)
+"""After this timeout, the watches read for themselves, because the driver's connection may have gone silent."""
+_LONGEST_CHECK_S = 0.25
+"""The driver checks whether a watch should end at least this often, however many `stop` events there are."""
+_OWN_CHECK_S = 1.0
+"""The other watches check that for themselves this often, because the driver may be waiting for a query."""
 _LONGEST_PAUSE_S = 0.01
 _PAUSE_PER_READER_S = 0.002
 """Watches that read for themselves are woken for at most 500 queries per second, or once per poll."""
@@ -52,7 +59,7 @@ class Reading(NamedTuple):
 class AsyncFollower(AsyncSignal):
     """The position of one watch, which the driver may advance while the watch waits, and its signal."""
 
-    def __init__(self, reader: AsyncChangeReader, cursor: Cursor | None) -> None:
+    def __init__(self, reader: AsyncChangeReader, cursor: Cursor | None, ending: Ending) -> None:
         self.reader = reader
         self.cursor = cursor
         """The cursor from which the next query resumes. If it is None, the query reads all current entries."""
@@ -64,15 +71,14 @@ class AsyncFollower(AsyncSignal):
         self.wake_seen: object = None
         """The feed's latest wake when the last query for this watch began."""
         self.had_changes = False
-        self.is_impatient = False
-        """Whether the watch has a `stop` event or a lease, which it cannot check while its query waits for a lock."""
+        self.ending = ending
 
-    async def acquire(self, pool: AsyncPool) -> AsyncTransaction:
-        """Return a transaction for one query of this watch."""
-        transaction = await pool.acquire(_POLLING)
-        if self.is_impatient:
-            transaction.limit_lock_waits(_LOCK_TIMEOUT_MS)
-        return transaction
+    @asynccontextmanager
+    async def begin(self, pool: AsyncPool, options: TransactionOptions) -> AsyncGenerator[AsyncTransaction]:
+        """Provide a transaction for one query of this watch. The query is aborted when the watch should end."""
+        async with await pool.acquire(options) as transaction:
+            with transaction.connection.aborting_if(self.ending.is_due):
+                yield transaction
 
     def advance(self, reading: Reading) -> None:
         self.cursor = reading.cursor
@@ -99,6 +105,7 @@ class AsyncFeed:
         self._last_wake = object()
         """An object that is replaced whenever the tables may have changed."""
         self._resume_at = 0.0
+        self._check_at = 0.0
 
     def listen(self, follower: AsyncFollower) -> None:
         if self._pool.notifier is not None:
@@ -108,8 +115,8 @@ class AsyncFeed:
     def begin_read(self, follower: AsyncFollower) -> None:
         follower.wake_seen = self._last_wake
 
-    async def wait(self, own: AsyncFollower, until: float, should_end: Callable[[], bool], check: float) -> None:
-        """Wait to be woken, until a `clock.now()` time, or for `should_end`, which is called every `check` seconds."""
+    async def wait(self, own: AsyncFollower, until: float) -> None:
+        """Wait to be woken, until a `clock.now()` time, or until the watch should end."""
         is_current = own.wake_seen is self._last_wake
         if not is_current and clock.now() - (own.seen_at or 0.0) > _BEHIND_S:
             own.is_woken = True
@@ -124,10 +131,12 @@ class AsyncFeed:
                 self._driver = self._driver or own
                 if own.wake_seen is not self._last_wake and self._driver is not own:
                     self._driver.give()
-            while not should_end() and clock.now() < until:
-                pause = await self._drive(own) if self._driver is own else check
+            while not own.ending.is_due() and clock.now() < until:
+                pause = _OWN_CHECK_S
+                if self._driver is own:
+                    pause = min(await self._drive(own), self._signal_ending(own))
                 if pause > 0 and not own.is_woken:
-                    await own.wait(self._alarms, min(until, clock.now() + min(pause, check)))
+                    await own.wait(self._alarms, min(until, clock.now() + pause))
                 if own.is_woken:
                     return
                 with self._lock:
@@ -147,6 +156,24 @@ class AsyncFeed:
         with self._lock:
             if follower in self._waiting:
                 follower.give()
+
+    def _signal_ending(self, driver: AsyncFollower) -> float:
+        """Signal the watches that should end, and return the seconds until the next check.
+
+        Watches with the same `stop` and leases need one check. The checks get rarer as the number of the others grows.
+        """
+        if clock.now() >= self._check_at:
+            with self._lock:
+                endings = {follower.ending.key: follower.ending for follower in self._waiting}
+            endings.pop(Ending.NO_KEY, None)
+            self._check_at = clock.now() + min(_LONGEST_CHECK_S, STOP_CHECK_S * (len(endings) or math.inf))
+            endings.pop(driver.ending.key, None)  # The next driver checks for itself too, and so on.
+            if due := {key for key, ending in endings.items() if ending.is_due()}:
+                with self._lock:
+                    for follower in self._waiting:
+                        if follower.ending.key in due:
+                            follower.give()
+        return max(self._check_at - clock.now(), STOP_CHECK_S / 2)
 
     def _wake(self, follower: AsyncFollower) -> None:
         del self._waiting[follower]
@@ -168,6 +195,8 @@ class AsyncFeed:
 
     async def _drive(self, driver: AsyncFollower) -> float:
         """Take the next step for all waiting watches, and return the seconds until the following one."""
+        if self._pool.notifier is not None:
+            self._pool.notifier.resume()
         if not self._waiter.next_delay:
             await self._poll()
         wake = self._last_wake
@@ -220,7 +249,7 @@ class AsyncFeed:
         started = clock.now()
         reader = next(iter(cursors)).reader
         positions = [(cursor, follower.reader.prefix) for follower, cursor in cursors.items()]
-        async with self._pool.limit_waiters("watches"), await driver.acquire(self._pool) as transaction:
+        async with self._pool.limit_waiters("watches"), driver.begin(self._pool, _SHARED) as transaction:
             shared = await reader.read_for_many(transaction, positions)
         if shared is None:
             return

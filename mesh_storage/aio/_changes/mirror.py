@@ -18,7 +18,6 @@ from mesh_storage._util.arguments import YEAR_S, Duration, check_seconds
 from mesh_storage.aio._changes.feed import Reading
 from mesh_storage.aio._changes.watch import AsyncWatch
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, wait_for_event
-from mesh_storage.aio._postgres.pool import WaitersBusyError
 from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
 from mesh_storage.models import ConfigEntry, StateEntry
 from mesh_storage.models.shared_objects import mark_shared
@@ -154,7 +153,7 @@ class AsyncMirror(Mirrored):
                 self._watch.follower.cursor = None
                 return
             except MeshStorageError as error:
-                pause = 0.0 if isinstance(error, WaitersBusyError) else self._outage.pause(error)
+                pause = self._watch.choose_pause(self._outage, error)
                 self._publish({}, None, has_changed=False)
                 await self._watch.sleep(self._limit_delay(pause))
                 return

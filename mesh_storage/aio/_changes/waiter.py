@@ -54,6 +54,8 @@ class AsyncWaiter:
 
     async def should_query(self) -> bool:
         """Return whether the caller's last result may be stale. Keeps returning True until `mark_valid` is called."""
+        if self._pool.notifier is not None:
+            self._pool.notifier.resume()
         until, self._valid_until = self._valid_until, None
         if until is None or self._polls_to_skip or self._pool.closed:
             self._result = PollResult(clock.now())

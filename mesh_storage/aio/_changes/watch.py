@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterator
 
 from mesh_storage._changes.cursor import BEGINNING, Cursor, decode
+from mesh_storage._changes.ending import Ending
 from mesh_storage._changes.spool import Spool
 from mesh_storage._changes.sql import LARGEST_WHOLE, ChangeQuery
 from mesh_storage._changes.types import Batch, Watchable, name_of
-from mesh_storage._kv.timing import CampaignStoppedError, LeaseTerm, get_held_leases
+from mesh_storage._kv.timing import CampaignStoppedError
 from mesh_storage._postgres.channels import choose_watch_channels
+from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.transaction.options import TransactionOptions
-from mesh_storage._postgres.transaction.retry import track_watch
+from mesh_storage._postgres.transaction.retry import Outage, is_unavailable_or_timed_out, track_watch
 from mesh_storage._queue.handlers import Stop, check_stop
 from mesh_storage._util import clock
 from mesh_storage._util.arguments import MAX_POLL_S, Duration, check_seconds
@@ -19,12 +21,22 @@ from mesh_storage.aio._changes.feed import AsyncFeed, AsyncFollower, Reading
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep, stop_listening, yield_to_leader
 from mesh_storage.aio._postgres.pool import AsyncPool, WaitersBusyError
 from mesh_storage.aio.repositories.changes import AsyncChangeReader
-from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
+from mesh_storage.errors import (
+    ClosedError,
+    MeshStorageError,
+    SchemaMismatchError,
+    StorageTimeoutError,
+    UnavailableError,
+)
 
 _BOOKMARK_S = 300.0
 """Seconds without changes after which the watch yields an empty batch with a new cursor. The new cursor keeps an idle
 watcher from falling behind the retention period of the change log."""
 _CLOSE_CHECK_S = 0.25
+_SHORTEST_TIMEOUT_S = 1.0
+_LONGEST_TIMEOUT_S = 30.0
+_TIMEOUT_FACTOR = 4
+"""A query that takes this many times as long as the last one is repeated, because its connection may be silent."""
 
 _READING = TransactionOptions(read_only=True, isolation="repeatable read", overflow=True)
 
@@ -47,12 +59,11 @@ class AsyncWatch:
         self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
         self._reader = AsyncChangeReader(aggregates, prefix, reports_expiry=reports_expiry)
-        self.follower = AsyncFollower(self._reader, decode("after", after))
+        self._ending = Ending(check_stop(stop), lambda: pool.closed)
+        self.follower = AsyncFollower(self._reader, decode("after", after), self._ending)
         self.interval = check_seconds("poll", poll, MAX_POLL_S)
-        self._stop = check_stop(stop)
-        self._leases: tuple[LeaseTerm, ...] = ()
         self._feed: AsyncFeed | None = None
-        self._is_interrupted = False
+        self._timeout = _SHORTEST_TIMEOUT_S
         if pool.observer is not None:
             pool.observer.track_watch(self, ",".join(sorted(set(map(name_of, aggregates)))))
 
@@ -63,15 +74,14 @@ class AsyncWatch:
 
     def start(self) -> AsyncGenerator[Batch]:
         """Return the batches, which depend on the leases around this call and around their first iteration."""
-        self._leases = get_held_leases()
+        self._ending.follow_leases()
         return self._iterate()
 
     async def _iterate(self) -> AsyncGenerator[Batch]:
-        self._leases += get_held_leases()
-        if any(term.is_stopping for term in self._leases):  # A loop that restarts its watch would never end.
-            await yield_to_leader(*self._leases)
+        self._ending.follow_leases()
+        if any(term.is_stopping for term in self._ending.leases):  # A loop that restarts its watch would never end.
+            await yield_to_leader(*self._ending.leases)
             raise CampaignStoppedError
-        self.follower.is_impatient = self._stop is not None or bool(self._leases)
         outage = track_watch()
         bookmark = clock.now() + _BOOKMARK_S
         self.follower.seen_at = clock.now()
@@ -83,7 +93,7 @@ class AsyncWatch:
                     except ClosedError:
                         return
                     except MeshStorageError as error:
-                        await self.sleep(0.0 if isinstance(error, WaitersBusyError) else outage.pause(error))
+                        await self.sleep(self.choose_pause(outage, error))
                         continue
                     outage.over()
                     if not len(spool) and (self.follower.cursor is None or clock.now() >= bookmark):
@@ -100,7 +110,7 @@ class AsyncWatch:
 
     async def wait(self, until: float) -> bool:
         """Wait until a `clock.now()` time, and return whether `read` may find changes before then."""
-        if self._should_end():
+        if self._ending.is_due():
             return self._pool.closed
         self._pool.check_caller()
         if self._feed is None or self._feed.process.is_inherited:
@@ -109,15 +119,23 @@ class AsyncWatch:
             feed: AsyncFeed = self._pool.feeds.setdefault(key, AsyncFeed(self._pool, channels, self.interval))
             feed.listen(self.follower)
             self._feed = feed
-        await self._feed.wait(self.follower, until, self._should_end, self._check_interval)
+        await self._feed.wait(self.follower, until)
         return self.follower.is_woken or self._pool.closed
 
     async def sleep(self, seconds: float) -> None:
-        await interruptible_sleep(self._should_end, seconds, self._check_interval)
+        interval = _CLOSE_CHECK_S if self._ending.key == Ending.NO_KEY else STOP_CHECK_S
+        await interruptible_sleep(self._ending.is_due, seconds, interval)
+
+    def choose_pause(self, outage: Outage, error: MeshStorageError) -> float:
+        """Return the seconds to wait after `read` has failed, or raise the error if it is permanent."""
+        if isinstance(error, WaitersBusyError) or (self._ending.is_due() and is_unavailable_or_timed_out(error)):
+            return 0.0
+        self._ending.note_outage()
+        return outage.pause(error)
 
     def interrupt(self) -> None:
         """End the current and all later waits."""
-        self._is_interrupted = True
+        self._ending.interrupt()
         if self._feed is not None:
             self._feed.interrupt(self.follower)
 
@@ -159,37 +177,38 @@ class AsyncWatch:
     async def _query(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
         """Write the changed rows to the spool, and return the query that decodes them and the new cursor."""
         since = self.follower.cursor
-        async with await self.follower.acquire(self._pool) as transaction:
-            query, now, rows = await self._reader.read(transaction, since, LARGEST_WHOLE + 1)
+        query, now, rows = await self._read_whole(since)
         # Write all rows of a large batch to the spool before returning. The transaction can then end before the caller
         # starts to process the batch.
         if rows is None:
-            async with await self._pool.acquire(_READING) as transaction:
+            async with self.follower.begin(self._pool, _READING) as transaction:
                 return await self._reader.read_into(spool, transaction, since)
         if rows:
             spool.append(rows)
         return query, now
 
-    @property
-    def _check_interval(self) -> float:
-        return STOP_CHECK_S if self.follower.is_impatient else _CLOSE_CHECK_S
-
-    def _is_stopped(self) -> bool:
-        is_set = self._stop is not None and self._stop.is_set()
-        return is_set or any(term.is_stopping for term in self._leases)
-
-    def _should_end(self) -> bool:
-        if not self.follower.is_impatient:
-            return self._pool.closed or self._is_interrupted
-        return self._pool.closed or self._is_stopped() or any(term.is_lost for term in self._leases)
+    async def _read_whole(self, since: Cursor | None) -> tuple[ChangeQuery, Cursor, list[Row] | None]:
+        """Read a batch of limited size. A late query is repeated on another connection, with a longer timeout."""
+        while True:
+            timeout = self._timeout if self._timeout < _LONGEST_TIMEOUT_S else None
+            options = TransactionOptions(read_only=True, overflow=True, timeout=timeout)
+            started = clock.now()
+            try:
+                async with self.follower.begin(self._pool, options) as transaction:
+                    return await self._reader.read(transaction, since, LARGEST_WHOLE + 1)
+            except StorageTimeoutError, UnavailableError:
+                if timeout is None or clock.now() < started + timeout or self._ending.is_due():
+                    raise
+                self._ending.note_outage()
+            finally:
+                self._timeout = max(_SHORTEST_TIMEOUT_S, _TIMEOUT_FACTOR * (clock.now() - started))
 
     async def _may_continue(self) -> bool:
         """Return False after a stop request, and raise `ConflictError` if a lease was lost."""
-        if not self._should_end():
+        if not self._ending.is_due():
             return True
-        await yield_to_leader(*self._leases)
-        if self._is_stopped():
+        await yield_to_leader(*self._ending.leases)
+        if self._ending.is_stopped():
             return False
-        for term in self._leases:
-            term.raise_if_lost()
+        self._ending.raise_if_lost()
         return True

@@ -75,6 +75,13 @@ def start[*Ts, T](owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], 
     return task
 
 
+def start_or_undo[T](
+    owner: object, work: Callable[[], Coroutine[Any, Any, T]], _undo: Callable[[T], Awaitable[None]]
+) -> asyncio.Task[T]:
+    """Like `start`. Only the sync API can be interrupted before it returns, and then has to undo the work."""
+    return start(owner, work)
+
+
 def start_detached(work: Callable[[], Coroutine[Any, Any, None]], clean_up: Callable[[], None]) -> None:
     """Start a background task that serves many callers, and therefore inherits no context variables.
 
@@ -136,6 +143,11 @@ async def uninterrupted[*Ts, T](owner: object, work: Callable[[*Ts], Coroutine[A
     except asyncio.CancelledError:
         asyncio.get_running_loop().call_later(GRACE_S, task.cancel)
         raise
+
+
+async def run_in_context[*Ts, T](context: Context, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
+    """Await `work` with a copy of other context variables, such as those that select a tenant."""
+    return await asyncio.create_task(work(*args), context=context.copy())
 
 
 async def run_gracefully[T](work: Callable[[], Coroutine[Any, Any, T]], ending: Callable[[], None]) -> T:

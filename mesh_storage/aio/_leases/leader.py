@@ -2,19 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import logging
+import threading
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import cast
 
+from mesh_storage._kv.leader_threads import RunningWork
 from mesh_storage._kv.timing import CampaignStoppedError
-from mesh_storage._queue.handlers import Stop, check_stop
-from mesh_storage._util.arguments import Duration, check_arguments, check_done
-from mesh_storage.aio._changes.waiter import STOP_CHECK_S
+from mesh_storage._queue.handlers import Stop, check_stop, find_raise_location
+from mesh_storage._util.arguments import CENTURY_S, Duration, check_arguments, check_done, check_seconds
+from mesh_storage._util.backoff import Backoff
+from mesh_storage._util.clock import now
+from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep
 from mesh_storage.aio._concurrency.callbacks import call_work, check_work
 from mesh_storage.aio._concurrency.primitives import run_cancellable
 from mesh_storage.aio._leases.lease import AsyncLease
 from mesh_storage.aio._postgres.pool import AsyncPool
-from mesh_storage.errors import ClosedError, InvalidInputError, MeshStorageError
+from mesh_storage.errors import (
+    ClosedError,
+    ConfigurationError,
+    InvalidInputError,
+    MeshStorageError,
+    SchemaMismatchError,
+)
+
+logger = logging.getLogger("mesh_storage")
+
+_FIRST_PAUSE_S = 0.1
+_LONGEST_PAUSE_S = 30.0
+_FATAL = (ConfigurationError, SchemaMismatchError, ClosedError)
+"""The errors that another call of the work would only repeat."""
 
 
 class AsyncLeader:
@@ -38,12 +57,18 @@ class AsyncLeader:
         self._work = work
         self._stop = check_stop(stop)
         self._has_ended = False
+        self._name = name
+        self._lease = self._create_lease()  # This validates the arguments.
+        # After an outage, the work must not resume later than another candidate could have taken over.
+        self._longest_pause = min(check_seconds("ttl", ttl, CENTURY_S) + 1, _LONGEST_PAUSE_S)
+        self._backoff = Backoff(_FIRST_PAUSE_S, self._longest_pause)
+        self._older_threads = frozenset(threading.enumerate())
 
     async def run(self) -> None:
         """Lead until the loop is stopped, or until the work returns while the lease is held."""
         with suppress(CampaignStoppedError):
             while await self._serve_term():
-                pass
+                await interruptible_sleep(self._is_stopping, self._backoff.next_pause(), STOP_CHECK_S)
 
     def _end(self) -> None:
         self._has_ended = True
@@ -55,34 +80,76 @@ class AsyncLeader:
         return self._has_ended
 
     async def _serve_term(self) -> bool:
-        """Acquire the lease, call the work and release the lease. Return whether the lease was lost."""
+        """Acquire the lease, call the work and release the lease. Return whether to call the work again."""
         # Each term has its own lease, so that a thread or task of an earlier term cannot commit with the new token.
-        lease = self._create_lease(is_stopping=self._is_stopping)
+        # After an error, the release also lets a candidate take over that does not have the problem.
+        lease = self._lease = self._create_lease(is_stopping=self._is_stopping, predecessor=self._lease)
         error = None
         try:
             async with lease:
+                call = RunningWork(lease.term, self._older_threads)
+                started = now()
                 if lease.held:
                     reasons = (self._is_stopping, lambda: lease.term.is_lost)
-                    error = await run_cancellable(partial(self._call_work, lease), reasons, STOP_CHECK_S, self._end)
+                    with call.registered():
+                        error = await run_cancellable(partial(self._call_work, lease), reasons, STOP_CHECK_S, self._end)
+                if now() - started > self._longest_pause:
+                    self._backoff.reset()
         except ClosedError:
-            return False
+            if self._pool.closed:
+                return False
+            raise
         # Decide only now, because the release discovers a loss that a fenced commit has met before the next renewal.
-        if error is not None and not lease.term.is_lost and not self._pool.closed:
-            raise error
-        return lease.term.is_lost
+        if error is None and not lease.term.is_lost and not call.was_interrupted:
+            return False
+        if not self._pool.closed and (error is not None or not self._is_stopping()):
+            self._log_interruption(error)
+        return not self._is_stopping()
 
-    async def _call_work(self, lease: AsyncLease) -> Exception | None:
-        """Call the work. Return its error instead of raising it, if a loss of the lease could explain it."""
+    async def _call_work(self, lease: AsyncLease) -> MeshStorageError | None:
+        """Call the work. Return its error instead of raising it, if another call may succeed."""
         try:
             check_done("work", await call_work(self._work, lease))
         except MeshStorageError as error:
-            # A plain function blocks the event loop until the lease is lost, and would otherwise be called forever.
-            if isinstance(error, InvalidInputError) and error.field == "work":
+            if self._is_fatal(error):
                 raise
             return error
         except ExceptionGroup as group:  # A task group wraps the errors of its tasks.
-            _, others = group.split((MeshStorageError, CampaignStoppedError))
-            if others is not None:
+            errors = [error for error in _list_leaves(group) if not isinstance(error, CampaignStoppedError)]
+            transient = [error for error in errors if isinstance(error, MeshStorageError) and not self._is_fatal(error)]
+            if len(transient) < len(errors):
                 raise
-            return group.subgroup(MeshStorageError)
+            return next(iter(transient), None)
         return None
+
+    def _is_fatal(self, error: MeshStorageError) -> bool:
+        # A plain function blocks the event loop until the lease is lost, and would otherwise be called forever.
+        is_wrong_kind = isinstance(error, InvalidInputError) and error.field == "work"
+        return is_wrong_kind or (isinstance(error, _FATAL) and not self._pool.closed)
+
+    def _log_interruption(self, error: MeshStorageError | None) -> None:
+        """Log why the work has ended. The error's text may contain a stored value, so it gets the level DEBUG."""
+        reason = "the loss of a lease" if error is None else f"{type(error).__name__} at {find_raise_location(error)}"
+        attempts = self._backoff.failures + 1
+        logger.warning(
+            "the work of leader %r was interrupted by %s, attempt %d; it resumes after a pause unless it is stopped",
+            self._name,
+            reason,
+            attempts,
+            extra={
+                "event": "lead",
+                "lease": self._name,
+                "attempts": attempts,
+                "error": error and type(error).__name__,
+                "sqlstate": error and error.sqlstate,
+            },
+        )
+        if error is not None:
+            logger.debug("the work of a leader failed", exc_info=error)
+
+
+def _list_leaves(error: BaseException) -> list[BaseException]:
+    if not isinstance(error, BaseExceptionGroup):
+        return [error]
+    members = cast("Sequence[BaseException]", error.exceptions)
+    return [leaf for member in members for leaf in _list_leaves(member)]

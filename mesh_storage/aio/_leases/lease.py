@@ -6,23 +6,30 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from contextlib import closing
-from typing import Self
+from contextlib import AbstractAsyncContextManager, closing
+from contextvars import Context, copy_context
+from datetime import datetime
+from functools import partial
+from typing import NamedTuple, Self
 from weakref import WeakMethod, ref
 
+from mesh_storage._kv.sql import MARK_LEASE
 from mesh_storage._kv.timing import CampaignStoppedError, LeaseTerm
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.channels import LEASES
-from mesh_storage._postgres.timestamps import MAX_TIME
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage._postgres.transaction.options import Fence, TransactionOptions
 from mesh_storage._postgres.transaction.retry import is_unavailable_or_timed_out
 from mesh_storage._util.arguments import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage._util.clock import now
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, AsyncNotifications, AsyncWaiter, yield_to_leader
-from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, uninterrupted
-from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_in_context, uninterrupted
+from mesh_storage.aio._leases.renewal_group import AsyncRenewalGroup
+from mesh_storage.aio._leases.requests import begin_request
+from mesh_storage.aio._postgres.pool import AsyncPool, WaiterKind
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.models import StateEntry
 
@@ -34,6 +41,13 @@ _POLL_S = 0.25
 """Maximum seconds between acquisition attempts, for a release that was not announced."""
 _MAX_ATTEMPT_S = 5.0
 _MIN_ATTEMPT_S = 1.0
+
+
+class _Entry(NamedTuple):
+    """Identifies one acquisition. The version is not enough, because another holder may get it after a failover."""
+
+    version: int
+    updated_at: datetime
 
 
 class AsyncLease:
@@ -52,6 +66,7 @@ class AsyncLease:
         ttl: Duration,
         wait: Duration | None,
         is_stopping: Callable[[], bool] | None = None,
+        predecessor: AsyncLease | None = None,
     ) -> None:
         self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
@@ -63,8 +78,13 @@ class AsyncLease:
         self._term: LeaseTerm | None = None
         self._reported_loss: LeaseTerm | None = None
         self._renewal: AsyncPeriodicTask | None = None
-        self._in_doubt: StateEntry | None = None
-        """The entry of the last failed acquisition, whose commit may have succeeded."""
+        self._group: AsyncRenewalGroup | None = None
+        self._seen_renewal = 0.0
+        """The term's `renewed_at` when the next renewal was scheduled. The group may have renewed it since."""
+        self._context = Context()
+        """The context variables at the acquisition, which may select the lease's tenant."""
+        self._own_entry: _Entry | None = None if predecessor is None else predecessor._own_entry  # noqa: SLF001
+        """The last entry that this candidate has written. An outage may have kept it from releasing that entry."""
 
     @property
     def held(self) -> bool:
@@ -120,12 +140,19 @@ class AsyncLease:
             raise InvalidInputError(
                 "the lease belongs to another storage: acquire it with this storage's lease()", field="lease"
             )
-        return Fence(self._name, self.token, self.term.note_refused_commit)
+        term = self.term
+        if term.process.is_inherited:
+            raise ConflictError(
+                f"the lease {self._name!r} belongs to the parent process; commit there, or acquire one after the fork"
+            )
+        is_held = partial(run_in_context, self._context, self._is_held, term)
+        return Fence(self._name, term.token, term.note_refused_commit, is_held)
 
     async def __aenter__(self) -> Self:
         """Acquire the lease and start renewing it in the background."""
         if self._renewal is not None:
             raise MeshStorageError("this lease is already acquired; call lease() again for another one")
+        self._context = copy_context()
         try:
             with closing(AsyncNotifications(self._pool)) as releases:
                 await self._wait_and_acquire(releases)
@@ -145,7 +172,7 @@ class AsyncLease:
             return
         term.leave_block()
         if not term.process.is_inherited:  # In a forked child, the lease belongs to the parent process.
-            await uninterrupted(self, self._leave, term, renewal)
+            await uninterrupted(self, run_in_context, self._context, self._leave, term, renewal)
 
     async def _wait_and_acquire(self, releases: AsyncNotifications) -> None:
         end = None if self._wait is None else now() + self._wait
@@ -164,7 +191,7 @@ class AsyncLease:
                         return
                     message = f"lease {self._name!r} is held by another holder; retry, or increase `wait`"
                     last_error = ConflictError(message, actual=present.version, holder=present.value)
-                    waiter.mark_valid(present.expires_at or MAX_TIME)
+                    waiter.mark_valid(present.expires_at)
             except MeshStorageError as error:
                 # Timeouts and outages are retried. So is a commit that the synchronous standby did not confirm. In that
                 # case `_acquire` has already released the lease, so the retry is safe.
@@ -187,7 +214,7 @@ class AsyncLease:
         """Acquire the lease and return None, or return the current holder's entry.
 
         Raises:
-            ConflictError: The name is taken by an entry that row-level security hides.
+            ConflictError: The name is taken by an entry that never expires, or that row-level security hides.
         """
         max_timeout = min(_MAX_ATTEMPT_S, self._ttl.total_seconds())
         while True:
@@ -196,7 +223,13 @@ class AsyncLease:
             # Read first, because even an upsert that changes nothing locks the row and uses a transaction ID.
             async with self._unit_of_work(timeout, read_only=True) as uow:
                 present = await uow.state.find(self._name)
-            if present is not None and not self._is_in_doubt(present):
+            if present is not None and present.expires_at is None:
+                raise ConflictError(
+                    f"the state entry {self._name!r} is not a lease, and never expires; delete it, or rename the lease",
+                    actual=present.version,
+                    holder=present.value,
+                )
+            if present is not None and (present.version, present.updated_at) != self._own_entry:
                 return present
             try:
                 if await self._try_acquire(present, timeout):
@@ -209,12 +242,12 @@ class AsyncLease:
                     "use names that are unique across tenants"
                 ) from error
 
-    async def _try_acquire(self, in_doubt: StateEntry | None, timeout: float) -> bool:
+    async def _try_acquire(self, unreleased: StateEntry | None, timeout: float) -> bool:
         """Acquire the lease, or return False if another process has acquired it first."""
         try:
-            if in_doubt is not None:
+            if unreleased is not None:
                 async with self._unit_of_work(timeout, autocommit=True) as uow:
-                    await uow.state.delete(self._name, if_version=in_doubt.version)
+                    await uow.state.delete(self._name, if_version=unreleased.version)
             await self._acquire(timeout)
         except ConflictError as error:
             if not error.actual:
@@ -225,15 +258,11 @@ class AsyncLease:
             return False
         return True
 
-    def _is_in_doubt(self, present: StateEntry) -> bool:
-        # After a failover, another holder may get the same version.
-        own = self._in_doubt
-        return own is not None and (own.version, own.expires_at) == (present.version, present.expires_at)
-
     async def _acquire(self, timeout: float) -> None:
         token = None
         try:
-            async with self._unit_of_work(timeout) as uow:
+            context = self._unit_of_work(timeout)
+            async with context as uow:
                 requested_at = now()
                 entry = await uow.state.put(self._name, self._holder, if_version=0, ttl=self._ttl)
                 token = entry.version
@@ -241,12 +270,11 @@ class AsyncLease:
                 # INSERT is not safe to use, because it is allocated before the INSERT waits for a conflicting row.
                 # During that wait, another holder may receive a larger version. An UPDATE allocates its version while
                 # the row is locked.
-                entry = await uow.state.put(self._name, self._holder, if_version=token, ttl=self._ttl)
-                token = entry.version
-                self._in_doubt = entry
+                (row,) = await context.transaction.fetch_all(MARK_LEASE, {"key": self._name})
+                self._own_entry = _Entry(*row)
+                token = self._own_entry.version
             assert token is not None, "the entry was stored"
             self._hold(LeaseTerm(self._name, token, self._ttl.total_seconds(), requested_at, self._is_stopping))
-            self._in_doubt = None
         except BaseException:
             # The commit may or may not have succeeded, so try to release the lease. This cannot release another
             # holder's lease, because every holder has a different fencing token.
@@ -260,6 +288,10 @@ class AsyncLease:
         if not term.left:
             raise StorageTimeoutError("the lease expired before the server responded", retryable=True)
         self._term = term
+        self._seen_renewal = term.renewed_at
+        group: AsyncRenewalGroup = self._pool.renewal_groups.setdefault(self._ttl, AsyncRenewalGroup(self._ttl))
+        group.add(term)
+        self._group = group
         self._renewal = AsyncPeriodicTask(WeakMethod(self._renew), self._pause(term))
         if self._pool.observer is not None:
             self._pool.observer.track_lease(self, self._name)
@@ -271,13 +303,12 @@ class AsyncLease:
         assert term is not None, "only an acquired lease is renewed"
         if term.over:
             return None
-        if not (left := term.left):
+        if not term.left:
             self._lose(term, "expired")
             return None
+        started = now()
         try:
-            async with self._unit_of_work(min(left, self._request_timeout), autocommit=True) as uow:
-                requested_at = now()
-                await uow.state.touch(self._name, if_version=term.token, ttl=self._ttl)
+            await self._extend(term)
         except ConflictError:
             self._lose(term, "taken")
             return None
@@ -287,14 +318,39 @@ class AsyncLease:
             return None
         except MeshStorageError as error:
             logger.debug("renewal failed", exc_info=error)
-            return min(term.left, self._request_timeout / 4)
-        term.renew(requested_at)
+            return min(term.left, max(0.0, started + self._request_timeout / 4 - now()))
         return self._pause(term)
+
+    async def _extend(self, term: LeaseTerm) -> None:
+        """Renew the lease with its group, or else alone, which waits for a lock and finds out about a loss."""
+        assert self._group is not None, "an acquired lease has a group"
+        if term.renewed_at == self._seen_renewal:
+            await self._group.renew(self._storage, self._pool, term, self._request_timeout)
+        if term.renewed_at == self._seen_renewal and term.left:
+            async with self._begin_request("renewals", min(term.left, self._request_timeout)) as (uow, _):
+                requested_at = now()
+                await uow.state.touch(self._name, if_version=term.token, ttl=self._ttl)
+            term.renew(requested_at)
+        self._seen_renewal = term.renewed_at
+
+    async def _is_held(self, term: LeaseTerm) -> bool:
+        """Return whether the server confirms the lease."""
+        if not term.left:
+            return False
+        try:
+            async with self._begin_request("leases", self._request_timeout) as (uow, _):
+                present = await uow.state.find(self._name)
+        except MeshStorageError as error:
+            logger.debug("the lease could not be checked", exc_info=error)
+            return False
+        return present is not None and present.version == term.token
 
     async def _leave(self, term: LeaseTerm, renewal: AsyncPeriodicTask) -> None:
         if not term.over and not term.left:  # The holder may notice an expiry before the renewal does.
             self._lose(term, "expired")
         term.release()
+        if self._group is not None:
+            self._group.discard(term)
         try:
             await renewal.stop()
         finally:
@@ -304,7 +360,7 @@ class AsyncLease:
     async def _release(self, token: int) -> bool:
         """Delete the lease entry with this version. Return False if no such entry exists."""
         try:
-            async with self._unit_of_work(self._request_timeout, autocommit=True) as uow:
+            async with self._begin_request("releases", self._request_timeout) as (uow, _):
                 await uow.state.delete(self._name, if_version=token)
         except ConflictError:
             return False
@@ -344,8 +400,14 @@ class AsyncLease:
         """Return the seconds until a third of the TTL has elapsed since the last request."""
         return max(0.0, term.left - self._ttl.total_seconds() * 2 / 3)
 
+    def _begin_request(
+        self, kind: WaiterKind, timeout: float
+    ) -> AbstractAsyncContextManager[tuple[AsyncUnitOfWork, AsyncTransaction]]:
+        return begin_request(self._storage, self._pool, kind, TransactionOptions(timeout=timeout, autocommit=True))
+
     def _unit_of_work(
         self, timeout: float, *, read_only: bool = False, autocommit: bool = False
     ) -> AsyncUnitOfWorkContext:
+        """Return a unit of work for one step of an attempt to acquire the lease, which already has its turn."""
         options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit, overflow=True)
         return AsyncUnitOfWorkContext(self._storage, self._pool, options)

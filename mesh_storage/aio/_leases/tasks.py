@@ -23,9 +23,10 @@ from mesh_storage.aio._concurrency.callbacks import call_handler, call_work, che
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_gracefully
 from mesh_storage.aio._leases.lease import AsyncLease
 from mesh_storage.aio._leases.locking_transactions import END_PREDECESSORS, AsyncTaskTransaction
+from mesh_storage.aio._leases.requests import begin_request
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.aio._unit_of_work_context import AsyncLazyUnitOfWorkContext, AsyncUnitOfWorkContext
+from mesh_storage.aio._unit_of_work_context import AsyncLazyUnitOfWorkContext
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError
 
@@ -38,13 +39,13 @@ _BUSY_POLL_S = 1.0
 _SLOW_INTERVALS = 3
 _MIN_SLOW_S = 0.5
 _INSUFFICIENT_PRIVILEGE = "42501"
-_READING = TransactionOptions(read_only=True, timeout=5.0, overflow=True)
-_WRITING = TransactionOptions(timeout=5.0, overflow=True)
+_READING = TransactionOptions(read_only=True, timeout=5.0)
+_WRITING = TransactionOptions(timeout=5.0)
+_AUTOCOMMITTING = TransactionOptions(timeout=5.0, autocommit=True)
 _CLOCK = Statement("SELECT CAST(extract(epoch FROM clock_timestamp()) AS float8)")
 
 _MIN_TTL_S = 1.0
 _MAX_TTL_S = 10.0
-_OPTIONS = TransactionOptions(timeout=5.0, autocommit=True, overflow=True)
 _SERVER_TIME = Statement("SELECT clock_timestamp()")
 _REACH_WORKERS = Statement("SELECT 1 FROM mesh_node_state LIMIT 1")
 """Fails while a Citus worker is down, as the heartbeats of that worker's nodes do."""
@@ -161,16 +162,15 @@ class AsyncTaskLoop:
 
     async def _read_schedule(self) -> tuple[TaskSchedule, int, float]:
         """Return the schedule, its row version and the database's time. A new task is due, and has the version 0."""
-        context = AsyncUnitOfWorkContext(self._storage, self._pool, _READING)
-        async with context as uow:
+        async with begin_request(self._storage, self._pool, "tasks", _READING) as (uow, transaction):
             entry = await uow.state.find(self._key)
-            now = await _read_clock(context.transaction)
+            now = await _read_clock(transaction)
         if entry is None:
             return TaskSchedule(self._interval, due=now, next_run=now), 0, now
         return TaskSchedule.decode(self._name, entry.value), entry.version or 0, now
 
     async def _write_schedule(self, schedule: TaskSchedule, version: int) -> None:
-        async with AsyncUnitOfWorkContext(self._storage, self._pool, _WRITING) as uow:
+        async with begin_request(self._storage, self._pool, "tasks", _WRITING) as (uow, _):
             await uow.state.put(self._key, schedule.encode(), if_version=version)
 
     async def _create_schedule(self, schedule: TaskSchedule) -> None:
@@ -187,17 +187,16 @@ class AsyncTaskLoop:
 
     async def _limit_lease(self) -> None:
         """Shorten a lease from before the clock was set back. Its holder may have died, or else will renew it."""
-        context = AsyncUnitOfWorkContext(self._storage, self._pool, _WRITING._replace(autocommit=True))
-        async with context as uow:
+        async with begin_request(self._storage, self._pool, "tasks", _AUTOCOMMITTING) as (uow, transaction):
             entry = await uow.state.find(LEASE_PREFIX + self._name)
-            latest = await _read_clock(context.transaction) + _LEASE_S
+            latest = await _read_clock(transaction) + _LEASE_S
             if entry and entry.version and entry.expires_at and entry.expires_at.timestamp() > latest:
                 with suppress(ConflictError):
                     await uow.state.touch(entry.key, if_version=entry.version, ttl=_LEASE_S)
 
     async def _end_predecessors(self) -> None:
         try:
-            async with await self._pool.acquire(_READING) as transaction:
+            async with begin_request(self._storage, self._pool, "tasks", _READING) as (_, transaction):
                 await transaction.execute(END_PREDECESSORS, {"lease": LEASE_PREFIX + self._name})
         except MeshStorageError as error:
             if error.sqlstate != _INSUFFICIENT_PRIVILEGE:
@@ -280,12 +279,11 @@ class AsyncGracePeriod:
 
     async def _renew(self) -> float:
         """Renew the entry unless another process has just done so, and return its age in seconds."""
-        context = AsyncUnitOfWorkContext(self._storage, self._pool, _OPTIONS)
-        async with context as uow:
+        async with begin_request(self._storage, self._pool, "tasks", _AUTOCOMMITTING) as (uow, transaction):
             if self._pool.is_distributed:
-                await context.transaction.fetch_all(_REACH_WORKERS)
+                await transaction.fetch_all(_REACH_WORKERS)
             entry = await uow.state.find(self._key)
-            ((now,),) = await context.transaction.fetch_all(_SERVER_TIME)
+            ((now,),) = await transaction.fetch_all(_SERVER_TIME)
             if entry is not None and entry.updated_at > now:
                 # The clock was set back, so the entry would have survived an outage.
                 with suppress(ConflictError):

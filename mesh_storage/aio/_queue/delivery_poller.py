@@ -13,28 +13,25 @@ import asyncio
 import logging
 import math
 import threading
-from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from functools import partial
 from operator import attrgetter
 
 from mesh_storage._citus.shard_map import Placement
-from mesh_storage._postgres.channels import choose_receiver_channels
-from mesh_storage._postgres.notifier import Notifier, Wake
 from mesh_storage._queue.due_polls import CallerScope, ChecksumIndex, PollBudget
+from mesh_storage._queue.poll_pacing import INTERVAL_S
 from mesh_storage._util import clock, gc_pacing
 from mesh_storage._util.fork_safety import renew_after_fork
 from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools
 from mesh_storage.aio._concurrency.primitives import (
     AsyncAlarms,
     AsyncSignal,
-    for_other_threads,
     start_detached,
-    wait_for_event,
 )
 from mesh_storage.aio._direct.call import AsyncInFlight
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._queue.due_query import AsyncDueQuery
+from mesh_storage.aio._queue.poll_schedule import AsyncPollSchedule
 
 logger = logging.getLogger("mesh_storage")
 
@@ -47,79 +44,6 @@ _MANY_NAMESAKES = 10
 """With this many tenants waiting for one name, a single message takes most of a poll's budget."""
 _WOKEN_AT_ONCE = 250
 """After waking this many receivers of a broadcast, the poller lets other calls run."""
-INTERVAL_S = 0.1
-_PAUSE_PER_WAITER_S = 0.0001
-"""The time between two notified polls grows with the fleet, whose claims are cheaper when they share a batch."""
-
-
-class AsyncPollTimer:
-    """The timer of one server's query."""
-
-    def __init__(self, notified: asyncio.Event | None) -> None:
-        self._notified = notified
-        self._started = clock.now()
-        self._notified_at = -math.inf
-        self._regular_at = self._started
-        self.is_regular = True
-        """Whether the poll should also do the work that is limited per interval."""
-
-    async def wait(self, waiters: int) -> None:
-        """Wait until the next poll is due."""
-        due = max(clock.now() + INTERVAL_S / 4, self._started + INTERVAL_S)
-        if self._notified is None:
-            await asyncio.sleep(max(0.0, due - clock.now()))
-        else:
-            await asyncio.sleep(max(0.0, min(due, self._notified_at + waiters * _PAUSE_PER_WAITER_S) - clock.now()))
-            if await wait_for_event(self._notified, due - clock.now()):
-                self._notified.clear()
-                self._notified_at = clock.now()
-            self.is_regular = clock.now() >= self._regular_at
-            if self.is_regular:
-                self._regular_at = max(self._regular_at + INTERVAL_S, clock.now())
-        self._started = clock.now()
-
-
-class AsyncPollSchedule:
-    """Passes notifications on to the timers of one storage."""
-
-    def __init__(self, notifier: Notifier | None) -> None:
-        self._notifier = notifier
-        self._wake: Wake | None = None
-        self._events: set[asyncio.Event] = set()
-        self._notified_channels: set[str] = set()
-
-    def note_waiter(self, receivers: tuple[str, ...], waiters: int) -> None:
-        """Listen for a new wait. Its notification may have arrived since the caller last claimed."""
-        if self._notifier is not None:
-            channels = choose_receiver_channels(receivers)
-            self._wake = self._wake or for_other_threads(self.wake_timers)
-            self._notifier.listen(self, self._wake, channels, min(INTERVAL_S / 2, waiters * _PAUSE_PER_WAITER_S))
-            if not self._notified_channels.isdisjoint(channels):
-                self._notified_channels -= channels
-                self.wake_timers(set())
-
-    def stop_listening(self) -> None:
-        if self._notifier is not None:
-            self._notifier.forget(self)
-
-    @contextmanager
-    def start_timer(self) -> Generator[AsyncPollTimer]:
-        """Provide a timer that follows the notifications until the block ends."""
-        if self._notifier is None:
-            yield AsyncPollTimer(None)
-            return
-        event = asyncio.Event()
-        event.set()  # It has missed the earlier notifications.
-        try:
-            self._events.add(event)
-            yield AsyncPollTimer(event)
-        finally:
-            self._events.discard(event)
-
-    def wake_timers(self, channels: set[str]) -> None:
-        self._notified_channels |= channels
-        for event in self._events.copy():
-            event.set()
 
 
 class AsyncWaitingClaim(AsyncSignal):
@@ -212,7 +136,7 @@ class AsyncDeliveryPoller:
                     if self._query.checksums is not None:
                         self._query.checksums.add(name)
                 self._defer_if_unseen(waiter)
-                self._schedule.note_waiter(waiter.receivers, len(self._all))
+                self._schedule.note_waiter(waiter.receivers)
                 if self._task is not None:
                     return
                 self._task = task

@@ -9,6 +9,7 @@ from mesh_storage._call_modes import reads
 from mesh_storage._changes.cursor import CURSOR, Cursor, cursor_of, decode, find_earliest, omit_xmin
 from mesh_storage._changes.spool import Spool
 from mesh_storage._changes.sql import LARGEST_WHOLE, PART_SIZE, ChangeQuery, VisibleKeys, query_of, split_names
+from mesh_storage._changes.table_states import PARTITION_BOUNDS, create_changed_error
 from mesh_storage._changes.tables import LOOK_UP, service_tables
 from mesh_storage._changes.types import WATCHABLE, Batch, Watchable
 from mesh_storage._kv.sql import key_range
@@ -55,6 +56,7 @@ class AsyncChangeReader:
             rows = await transaction.fetch_all(statement, self._parameters(since, limit))
             now, number, changed = query.read(rows, since)
             if number is not None:
+                await self._check_tables(transaction, query, rows[0], since)
                 self.visible.begin_batch(is_secured=query.is_secured(rows), is_first=is_first)
                 self.visible.check(query, changed)
                 return query, now, changed if limit is None or number < limit else None
@@ -88,8 +90,9 @@ class AsyncChangeReader:
             self.visible.check(query, rows)
             spool.append(rows)
 
-        (row,) = await transaction.fetch_all(await fit_to_role(transaction, CURSOR))
+        (row,) = await transaction.fetch_all(await fit_to_role(transaction, query.select_cursor))
         now = cursor_of(row, since)
+        await self._check_tables(transaction, query, row, since)
         statement = await fit_to_role(transaction, query.select_streamed(is_first=since is None))
         await transaction.perform(transaction.begin)
         await transaction.perform(
@@ -103,6 +106,16 @@ class AsyncChangeReader:
             return False
         self._query = None
         return True
+
+    async def _check_tables(
+        self, transaction: AsyncTransaction, query: ChangeQuery, row: Row, since: Cursor | None
+    ) -> None:
+        """Raise `CompactedError` if the log lacks any change after `since`, such as the rows of an attached table."""
+        for table, ids in query.list_new_partitions(row, since).items():
+            bounds = [condition for (condition,) in await transaction.fetch_all(PARTITION_BOUNDS, {"ids": ids})]
+            statement = await fit_to_role(transaction, query.select_unlogged(table, zip(ids, bounds, strict=True)))
+            if await transaction.fetch_all(statement, self._parameters(since, None)):
+                raise create_changed_error()
 
     async def _look_up(self, transaction: AsyncTransaction) -> ChangeQuery:
         """Build the query for the current columns of the application tables."""

@@ -16,7 +16,7 @@ _IDLE = "idle_in_transaction_session_timeout"
 # This statement locks the lease's row, which stops other processes from taking over the lease. A stalled transaction
 # must not hold that lock indefinitely. The statement therefore limits the transaction's idle time to the lease's
 # remaining TTL.
-LOCK_HELD = Statement(
+_LOCK_HELD = Statement(
     f"""
     WITH held AS MATERIALIZED (
         SELECT expires_at FROM mesh_state
@@ -75,7 +75,7 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
         """
         validation.integer("version", version, 1)
         parameters = {"key": self._statements.check_key.one(key), "version": version}
-        if await self._transaction.fetch_one(LOCK_HELD, parameters) is None:
+        if await self._transaction.fetch_one(_LOCK_HELD, parameters) is None:
             conflict = await self._conflict(key, version)
             present = await self.find(key)
             conflict.holder = None if present is None else present.value
