@@ -84,7 +84,7 @@ class Relay:
                 self._open.append(client)
                 try:
                     server = self._connect()
-                except ConnectionRefusedError:  # The server is down.
+                except ConnectionRefusedError, FileNotFoundError:  # The server is down.
                     client.close()
                     continue
                 self._open.append(server)
@@ -103,7 +103,11 @@ class Relay:
         if not host.startswith("/"):
             return socket.create_connection((host, port))
         server = socket.socket(socket.AF_UNIX)
-        server.connect(f"{host}/.s.PGSQL.{port}")
+        try:
+            server.connect(f"{host}/.s.PGSQL.{port}")
+        except OSError:
+            server.close()
+            raise
         return server
 
     def _copy(self, one: socket.socket, other: socket.socket) -> None:
