@@ -60,6 +60,9 @@ class Cursor(NamedTuple):
     tables: str | None = None
     """The value of `TABLES`, or None in the format that does not identify the tables."""
     states: tuple[TableState, ...] = ()
+    library_states: tuple[TableState, ...] = ()
+    """The states of the library's own tables, which only a running watch keeps. They are not in the cursor string,
+    because a stored cursor must survive the library's migrations."""
     now: datetime | None = None
     """The database's time. This field is not included in the cursor string."""
     ahead: tuple[int, int] | None = None
@@ -144,11 +147,13 @@ def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
         # Otherwise, a watcher that resumes from this cursor would miss any writes that the transaction makes later.
         running.add(answer.own_xid)
     xmax = min(now.xmax, _on_disk(answer, now, since))
+    descriptions = read_descriptions(answer.descriptions)
     return now._replace(
         xmin=min(now.xmin, xmax),
         xmax=xmax,
         running=tuple(sorted(xid for xid in running if xid < xmax)),
-        states=tuple(description.state for description in read_descriptions(answer.descriptions)),
+        states=tuple(table.state for table in descriptions if not table.is_of_library),
+        library_states=tuple(table.state for table in descriptions if table.is_of_library),
         now=answer.now,
         ahead=(now.xmax, answer.inserted),
     )

@@ -54,8 +54,7 @@ class ChangeQuery:
         self._lost = {table.lost for table in watched if table.lost}
         # Application models are read in text format, as their repositories read them.
         self._binary = all(table.model is None for table in watched)
-        self._described = [table for table in watched if table.description]
-        self._descriptions = join_descriptions([table.description for table in self._described])
+        self._descriptions = join_descriptions([line for table in watched for line in table.descriptions])
         self.select_cursor = self._statement(select_cursor(LATEST, self._descriptions))
         """The query for the cursor of a streamed batch."""
         self._first_whole = self._statement(self._with_cursor(self._tables(limited=True), _ALL, LATEST))
@@ -143,11 +142,12 @@ class ChangeQuery:
         Raises:
             CompactedError: A table has changed in another way that fires no trigger.
         """
-        if since is None or not self._described:
+        if since is None:
             return {}
         descriptions = read_descriptions(CursorRow(*row[: len(CursorRow._fields)]).descriptions)
-        new = (description.list_new_partitions(since.states) for description in descriptions)
-        return {table: ids for table, ids in zip(self._described, new, strict=True) if ids}
+        earlier = since.states + since.library_states
+        new = {description.table: description.list_new_partitions(earlier) for description in descriptions}
+        return {table: new[table.lost] for table in self._watched if new.get(table.lost)}
 
     def select_unlogged(self, table: Watched, partitions: Iterable[tuple[int, str]]) -> Statement:
         """Return the query for a row of some partitions that no trigger has logged after the parameter `snapshot`.

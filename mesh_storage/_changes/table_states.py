@@ -1,21 +1,27 @@
 """Notice the changes of a watched table that fire no row trigger, such as a dropped partition or a converted column.
 
 An event trigger would need a superuser. Instead, each query for changes also selects a description of the table from
-the catalog, and the cursor keeps its checksums. Rows that no trigger covers, such as those of an inheriting table, are
-part of the description, so each change of those rows invalidates the cursor too.
+the catalog, and the cursor keeps its checksums. While some rows have no trigger, such as those of an inheriting
+table, all rows are part of the description, so each change invalidates the cursor too.
 """
 
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from hashlib import blake2s
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from mesh_storage._changes.types import OF_PARTITIONS, ROWS
+from sqlalchemy import Column, Table
+
+from mesh_storage._changes.types import OF_PARTITIONS, ROWS, TRUNCATE, WATCHABLE
 from mesh_storage._postgres.statement import Statement
 from mesh_storage.errors import CompactedError
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
 
-PATTERN = r"(?:[0-9a-f]{8}-){5}(?:0|[1-9]\d{0,8})"
+PATTERN = r"(?:[0-9a-f]{8}-){6}(?:0|[1-9]\d{0,8})"
 """The regular expression for the text of a `TableState`."""
+_LIBRARY = "library "
+_FIRST_USER_OID = 16384
+_VERSIONS = "string_agg(CAST(pg_attribute.xmin AS text), ' ' ORDER BY attnum)"
 _HAS_ROW_TRIGGER = f"tgname IN ('{ROWS}', '{OF_PARTITIONS}') AND tgenabled IN ('A', 'O')"
 
 
@@ -23,8 +29,9 @@ class TableState(NamedTuple):
     """The checksums that a cursor keeps of one table."""
 
     name: str
+    identity: str
     definition: str
-    """Covers the table's identity, its columns and its trigger."""
+    """Covers the table's columns, their types and its triggers."""
     file: str
     attributes: str
     """If this changes together with `file`, a column was converted. `VACUUM FULL` or a new default changes only one."""
@@ -37,29 +44,35 @@ class TableState(NamedTuple):
 
 
 def decode_state(text: str) -> TableState:
-    name, definition, file, attributes, partitions, count = text.split("-")
-    return TableState(name, definition, file, attributes, partitions, int(count))
+    name, identity, definition, file, attributes, partitions, count = text.split("-")
+    return TableState(name, identity, definition, file, attributes, partitions, int(count))
 
 
 class Description:
     """The current state of one table, as selected by `select_description`."""
 
     def __init__(self, line: str) -> None:
-        name, definition, file, attributes, partitions = line.split("|")
+        *parts, partitions = line.split("|")
+        _, self.table, *_ = parts
+        """The table's OID as text, which is `Watched.lost` for an application table."""
+        self.is_of_library = line.startswith(_LIBRARY)
         self._partitions = partitions.split()
-        checksums = map(_compute_checksum, (name, definition, file, attributes))
-        name, definition, file, attributes = checksums
+        name, identity, definition, file, attributes = map(_compute_checksum, parts)
         count = len(self._partitions)
-        self.state = TableState(name, definition, file, attributes, self._summarize_partitions(count), count)
+        self.state = TableState(name, identity, definition, file, attributes, self._summarize_partitions(count), count)
 
-    def list_new_partitions(self, earlier: Iterable[TableState]) -> list[int]:
+    def list_new_partitions(self, earlier: Sequence[TableState]) -> list[int]:
         """Return the OIDs of the partitions that were added after a cursor, which may have brought rows along.
 
         Raises:
             CompactedError: The table has changed in another way.
         """
         now = self.state
-        then = next((state for state in earlier if state.name == now.name), now)  # The cursor may predate the table.
+        namesakes = {state.identity for state in earlier if state.name == now.name}
+        if namesakes and now.identity not in namesakes:
+            raise create_changed_error()
+        # The cursor may come from an earlier release, or from a query for other tables.
+        then = next((state for state in earlier if state.identity == now.identity), now)
         if then == now:
             return []
         is_converted = then.file != now.file and then.attributes != now.attributes
@@ -89,43 +102,77 @@ def select_description(relation: str, *, content: str = "NULL", columns: str = "
 
     Args:
         relation: SQL for the table's OID.
-        content: SQL for a checksum of the rows whose `tableoid` is not in the array `family.logged`. The server
-            evaluates it only if a table has no trigger.
+        content: SQL for a checksum of the table's rows. The server evaluates it only if some rows have no trigger.
         columns: The SQL condition on `pg_attribute` that selects the columns to describe.
     """
+    # A crash empties an unlogged table, and also resets the server's statistics.
     return f"""(
-        SELECT concat_ws('|',
-            md5(concat(own.relnamespace, ' ', own.relname)),
-            concat_ws(' ', own.oid, {_list_triggers("own.oid")}, attributes.definition,
-                CASE WHEN family.has_unlogged THEN {content} END),
-            own.relfilenode, attributes.versions, coalesce(family.partitions, '')
+        SELECT concat_ws('|', md5(own.relname), own.oid,
+            concat_ws(' ', {_list_triggers("own.oid")}, attributes.definition, types.definition,
+                (SELECT pg_trigger.xmin FROM pg_trigger WHERE tgrelid = own.oid AND tgname = '{TRUNCATE}'),
+                CASE WHEN family.lacks_trigger THEN {content} END,
+                CASE WHEN family.is_unlogged THEN extract(epoch FROM pg_stat_get_bgwriter_stat_reset_time()) END),
+            own.relfilenode, concat(attributes.versions), concat(family.partitions)
         )
         FROM pg_class AS own, LATERAL (
-            SELECT md5(concat(string_agg(concat_ws(' ', attnum, atttypid, atttypmod, attname, (
+            SELECT md5(string_agg(concat_ws(' ', attnum, atttypid, atttypmod, attname, (
                 SELECT oid FROM pg_attrdef WHERE attgenerated <> '' AND adrelid = attrelid AND adnum = attnum
-            ), (
-                SELECT string_agg(enumlabel, ' ' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = ANY(ARRAY(
-                    SELECT unnest(ARRAY[oid, typelem, typbasetype]) FROM pg_type WHERE oid = atttypid
-                ))
-            )), ', ' ORDER BY attnum))) AS definition,
-            concat(string_agg(CAST(pg_attribute.xmin AS text), ' ' ORDER BY attnum)) AS versions
+            )), ', ' ORDER BY attnum)) AS definition, {_VERSIONS} AS versions,
+            array_agg(atttypid) FILTER (WHERE atttypid >= {_FIRST_USER_OID}) AS types
             FROM pg_attribute WHERE attrelid = own.oid AND attnum > 0 AND NOT attisdropped AND {columns}
         ) AS attributes, LATERAL (
-            SELECT bool_or(triggers IS NULL) AS has_unlogged,
-                coalesce(array_agg(id) FILTER (WHERE triggers IS NOT NULL), '{{}}') AS logged,
-                string_agg(
-                    concat_ws('/', id, (SELECT relfilenode FROM pg_class WHERE oid = id), triggers), ' ' ORDER BY id
-                ) FILTER (WHERE id <> own.oid) AS partitions
-            FROM (
-                SELECT id, {_list_triggers("id")} AS triggers FROM unnest(own.oid || ARRAY(
-                    SELECT inhrelid FROM pg_inherits WHERE NOT inhdetachpending AND inhparent = ANY(
-                        own.oid || ARRAY(SELECT CAST(relid AS oid) FROM pg_partition_tree(own.oid) WHERE NOT isleaf)
-                    )
-                )) AS id OFFSET 0
-            ) AS members
+            WITH RECURSIVE used (id) AS (
+                SELECT unnest(attributes.types) UNION SELECT part FROM used JOIN pg_type ON oid = id, unnest(
+                    ARRAY[typelem, typbasetype] || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid)
+                ) AS part WHERE part >= {_FIRST_USER_OID}
+            )
+            SELECT md5(string_agg(concat(
+                ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = id ORDER BY enumsortorder),
+                ARRAY(
+                    SELECT attname FROM pg_attribute
+                    WHERE attrelid = (SELECT typrelid FROM pg_type WHERE oid = id) AND attnum > 0 ORDER BY attnum
+                )
+            ), ' ' ORDER BY id)) AS definition FROM used
+        ) AS types, LATERAL (
+            WITH RECURSIVE tree (id) AS (
+                SELECT own.oid UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = id
+                WHERE own.relhassubclass AND NOT inhdetachpending
+            )
+            SELECT bool_or(triggers IS NULL) AS lacks_trigger, bool_or(relpersistence = 'u') AS is_unlogged,
+                string_agg(concat_ws('/', id, relfilenode, triggers), ' ' ORDER BY id)
+                FILTER (WHERE id <> own.oid) AS partitions
+            FROM tree, LATERAL (
+                SELECT relfilenode, relpersistence, {_list_triggers("id")} AS triggers
+                FROM pg_class WHERE oid = id OFFSET 0
+            ) AS member
         ) AS family
         WHERE own.oid = {relation}
     )"""
+
+
+def select_library_description(table: str) -> str:
+    """Return SQL for the line of a library table. It omits the columns, to which the library's migrations add."""
+    return f"""(
+        SELECT concat_ws('|', '{_LIBRARY}' || relname, '{_LIBRARY}' || own.oid, concat((
+            SELECT string_agg(CAST(pg_trigger.xmin AS text), ' ' ORDER BY tgname) FROM pg_trigger
+            WHERE tgrelid = own.oid AND tgname IN ('{table}_log', '{table}_lost', '{table}_truncate')
+        )), relfilenode, (SELECT {_VERSIONS} FROM pg_attribute WHERE attrelid = own.oid AND attnum > 0), '')
+        FROM pg_class AS own WHERE own.oid = CAST('{table}' AS regclass)
+    )"""
+
+
+def select_added_columns(table: Table) -> str:
+    """Return SQL for a line about the columns that the application has added to a library table, or NULL if none."""
+    is_added = _exclude_library_columns(table.c)
+    relation = f"""(
+        SELECT min(attrelid) FROM pg_attribute
+        WHERE attrelid = CAST('{table.name}' AS regclass) AND attnum > 0 AND NOT attisdropped AND {is_added}
+    )"""
+    return select_description(relation, columns=is_added)
+
+
+def _exclude_library_columns(columns: Iterable[Column[Any]]) -> str:
+    return f"attname <> ALL('{{{','.join(column.name for column in columns if column in LIBRARY_OBJECTS)}}}')"
 
 
 def join_descriptions(descriptions: Sequence[str]) -> str:
@@ -148,13 +195,16 @@ def _compute_checksum(text: str) -> str:
     return blake2s(text.encode(), digest_size=4).hexdigest()
 
 
-ALL_DESCRIPTIONS = f"""(
-    SELECT concat(string_agg({select_description("watched.id")}, chr(10) ORDER BY watched.id))
+_OF_APPLICATION = f"""(
+    SELECT string_agg({select_description("watched.id")}, chr(10) ORDER BY watched.id)
     FROM (
         SELECT DISTINCT tgrelid AS id FROM pg_trigger WHERE tgname IN ('{ROWS}', '{OF_PARTITIONS}') AND tgparentid = 0
     ) AS watched
 )"""
-"""SQL that describes all watched application tables, for a cursor that may be used with any of them."""
+ALL_DESCRIPTIONS = join_descriptions(
+    [_OF_APPLICATION, *(select_added_columns(WATCHABLE[name].table) for name in ("meshes", "nodes", "routes"))]
+)
+"""SQL that describes all watched application tables and subclasses, for a cursor that may be used with any of them."""
 PARTITION_BOUNDS = Statement(
     "SELECT coalesce(pg_get_partition_constraintdef(CAST(id AS oid)), 'true') FROM unnest(:ids) AS id", ids="bigint[]"
 )

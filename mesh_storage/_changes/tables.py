@@ -12,7 +12,7 @@ from psycopg import sql
 from psycopg.pq import Format
 from sqlalchemy import DateTime
 
-from mesh_storage._changes.table_states import select_description
+from mesh_storage._changes.table_states import select_added_columns, select_description, select_library_description
 from mesh_storage._changes.types import (
     OF_PARTITIONS,
     ROWS,
@@ -60,8 +60,8 @@ class Watched:
     is_as_known: str = ""
     """The SQL condition that the table's columns have not changed since they were read from the catalog. The condition
     is empty for library tables, whose columns are fixed."""
-    description: str = ""
-    """SQL for the table's line of `table_states.py`. It is empty unless the application has defined any columns."""
+    descriptions: tuple[str, ...] = ()
+    """SQL for the table's lines of `table_states.py`."""
 
     model: Any = None
     """The model class for the table's rows, if the caller specified the table by its model."""
@@ -92,15 +92,13 @@ def library_table(name: str, model: Any = None) -> Watched:
         live = "node_states.lost_at IS NOT NULL"
     elif "expires_at" in table.c:
         live = f"({name}.expires_at IS NULL OR {name}.expires_at > (SELECT now FROM clock))"
-    description = ""
-    if added := [column.name for column in stored if column not in LIBRARY_OBJECTS]:
-        # The library's own migrations keep the cursors valid, so only the columns of a subclass count.
-        is_added = escape_colons(f"attname IN ({', '.join(map(_literal, added))})")
-        description = select_description(f"CAST('{table.name}' AS regclass)", columns=is_added)
+    descriptions = [select_library_description(table.name)]
+    if any(column not in LIBRARY_OBJECTS for column in stored):
+        descriptions.append(select_added_columns(table))
     return Watched(
         name=name,
         model=model,
-        description=description,
+        descriptions=tuple(descriptions),
         logged=name,
         alias=name,
         table=f"{table.name} AS {name}",
@@ -252,7 +250,7 @@ def _app_table(table: _CatalogRow, model: Any) -> AppTable:
     is_same_table = escape_colons(f"CAST({_literal(table.place)} AS regclass) = {table.oid}::oid")
     content = f"""(
         SELECT sum(hashtextextended(CAST(ROW({", ".join(selected)}) AS text), 0))
-        FROM {escape_colons(table.place)} AS own WHERE own.tableoid <> ALL(family.logged)
+        FROM {escape_colons(table.place)} AS own
     )"""
     return AppTable(
         name=table.name,
@@ -270,7 +268,7 @@ def _app_table(table: _CatalogRow, model: Any) -> AppTable:
             f"{is_same_table} AND {_columns(str(table.oid))} = '{table.columns}' "
             f"AND NOT row_security_active({table.oid}::oid)"
         ),
-        description=select_description(str(table.oid), content=content),
+        descriptions=(select_description(str(table.oid), content=content),),
         names=tuple(table.names),
         json=tuple(kind in (_JSONB.oid, _JSONB.array_oid) for kind in table.types),
     )

@@ -1,8 +1,8 @@
-"""End the watches in the threads that a leader's `work` has started, which do not inherit its lease.
+"""End the watches in the threads that a leader's `work` waits for, which do not inherit its lease.
 
-Python does not record which thread has started another. A watch therefore counts as a helper of each `work` during
-which it began, if its thread is younger than that call of `lead`. Because this is a guess, such a watch is ended only
-if `work` should have returned, but has not.
+Python does not record which thread has started another, or has given it a job. A watch therefore counts as a helper of
+each `work` during which it began. Because this is a guess, such a watch is ended only if `work` should have returned,
+but has not.
 """
 
 import math
@@ -16,6 +16,9 @@ from mesh_storage.errors import ConflictError
 
 _PATIENCE_S = 2.0
 """How long `work` may take to return while the server is reachable. That is longer than the pause between retries."""
+_PATIENCE_FOR_OLDER_S = 4.0
+"""A thread that is older than `lead`, such as that of an executor, is less likely to be the cause."""
+_REACTION_S = 1.0
 
 _running: set[RunningWork] = set()
 
@@ -26,11 +29,14 @@ class RunningWork:
     def __init__(self, term: LeaseTerm, older_threads: frozenset[threading.Thread]) -> None:
         self.term = term
         self.older_threads = older_threads
-        self.was_interrupted = False
-        """Whether a watch was ended that may belong to this call. Its return then does not mean that it is done."""
+        self._interrupted_at = -math.inf
 
     def note_interruption(self) -> None:
-        self.was_interrupted = True
+        self._interrupted_at = now()
+
+    def was_just_interrupted(self) -> bool:
+        """Return whether this call may have returned only because another leader has ended one of its watches."""
+        return now() - self._interrupted_at < _REACTION_S
 
     @contextmanager
     def registered(self) -> Generator[None]:
@@ -45,8 +51,8 @@ class PossibleOwners:
     """The calls of `work` that may be waiting for a watch which begins in the current thread."""
 
     def __init__(self) -> None:
-        thread = threading.current_thread()
-        self._calls = [call for call in _running.copy() if thread not in call.older_threads]
+        self._thread = threading.current_thread()
+        self._calls = [] if self._thread is threading.main_thread() else [*_running.copy()]
         self._blocked_since = math.inf
 
     def __bool__(self) -> bool:
@@ -58,12 +64,15 @@ class PossibleOwners:
 
     def find_blocked(self) -> LeaseTerm | None:
         """Return the lease of a call that has failed to return in time after a loss or a stop."""
-        term = next((call.term for call in self._calls if call.term.is_ending_work), None)
-        if term is None:
-            self._blocked_since = math.inf
-            return None
-        self._blocked_since = min(self._blocked_since, now())
-        return term if now() - self._blocked_since >= _PATIENCE_S else None
+        ending = [call for call in self._calls if call.term.is_ending_work]
+        self._blocked_since = min(self._blocked_since, now()) if ending else math.inf
+        waited = now() - self._blocked_since
+        return next((call.term for call in ending if waited >= self._choose_patience(call)), None)
+
+    def _choose_patience(self, call: RunningWork) -> float:
+        if self._thread not in call.older_threads:
+            return _PATIENCE_S
+        return _PATIENCE_FOR_OLDER_S if call.term.is_lost else math.inf  # A stop may rightly take long.
 
     def raise_if_blocked(self) -> None:
         if (term := self.find_blocked()) is not None:
@@ -71,5 +80,5 @@ class PossibleOwners:
                 call.note_interruption()
             raise ConflictError(
                 f"the lease {term.name!r} was lost or stopped, and its `work` seems to wait for this watch; if the "
-                "watch is unrelated, start its thread before `lead`"
+                "watch is unrelated, begin it before `lead`, or start it again"
             )

@@ -33,7 +33,11 @@ class VersionedEntries[M: Base](KeyValueStatements[M]):
         table = self.table.name
         key, value, _ = self.columns.split(", ", 2)
         self.version = Statement(f"SELECT version FROM {table} WHERE {key} = :key AND {is_live}", plan=Plan.ONE_ROW)
-        self.update = self._build_update(condition=f"{is_live} AND version = coalesce(:expected_version, version)")
+        # Every write that evicts a lease's holder assigns the key, and therefore waits for its fenced commits.
+        self.update = self._build_update(
+            f", {key} = {key}" if model is StateEntry else "",
+            f"{is_live} AND version = coalesce(:expected_version, version)",
+        )
         self.in_range = f'FROM {table} WHERE {key} COLLATE "C" >= :start AND {key} COLLATE "C" < :stop AND {is_live}'
         if model is StateEntry:
             self.in_range += f" AND {omit_reserved(key, ':stop')}"
@@ -101,7 +105,7 @@ class ExpiringEntries[M: Base](VersionedEntries[M]):
         """Stores many entries, each with a separate time to live or with NULL."""
         update = f"UPDATE {table} SET expires_at = {CLOCK_TIMESTAMP} + :ttl"
         self.put_expected = statement(
-            f"{update}, value = :value, updated_at = {CLOCK_TIMESTAMP} WHERE {_EXPECTED} {returning}"
+            f"{update}, key = key, value = :value, updated_at = {CLOCK_TIMESTAMP} WHERE {_EXPECTED} {returning}"
         )
         self.touch = statement(
             f"{update} WHERE {_EXPECTED} AND (expires_at IS NOT NULL OR :ttl IS NOT NULL) RETURNING {columns}"
@@ -154,6 +158,7 @@ MARK_LEASE = Statement(
 READ_LEASE_EXPIRY = Statement(
     f"SELECT expires_at FROM mesh_state WHERE {_FOUND} AND version = :version", plan=Plan.ONE_ROW, version="bigint"
 )
+STATE_HAS_POLICY = Statement("SELECT row_security_active('mesh_state')")
 RENEW_LEASES = Statement(
     f"""
     UPDATE mesh_state SET expires_at = {CLOCK_TIMESTAMP} + :ttl WHERE key = ANY(ARRAY(

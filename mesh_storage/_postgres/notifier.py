@@ -237,6 +237,9 @@ class Notifier:
             finally:
                 if process.is_inherited:
                     raise _ForkedError
+        except RuntimeError as error:  # The thread that connects could not be started.
+            self._warn(error)
+            return False
         except (MeshStorageError, psycopg.Error, OSError) as error:
             logger.debug("notifications failed: %s", translate(error))
             if self._backoff.failures >= _SILENT_FAILURES and self._has_work():

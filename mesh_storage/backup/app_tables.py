@@ -8,8 +8,7 @@ from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest, SequenceState, ServicePart
 from mesh_storage.backup.scope import Scope
 from mesh_storage.errors import ConflictError
-from mesh_storage.models import table_names
-from mesh_storage.schema.sql_helpers import Driver, column, execute, quoted, rows, value
+from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows, value
 
 _UNKNOWN_OBJECT = (
     psycopg.errors.UndefinedObject,
@@ -24,7 +23,9 @@ def describe(connection: Driver, scope: Scope, skipped: list[int]) -> ServicePar
     return ServicePart(
         tables=tables,
         named=[*scope.named],
-        revisions={key: _revisions(connection, name) for key, name in tables.items() if is_version(name)},
+        revisions={
+            key: _revisions(connection, name) for key, name in tables.items() if scope.app_tables[key].is_version
+        },
         sequences=[
             SequenceState(name=name, last=last, given=is_called)
             for name in ((sequence.namespace, sequence.name) for sequence in scope.sequences)
@@ -32,6 +33,7 @@ def describe(connection: Driver, scope: Scope, skipped: list[int]) -> ServicePar
         ],
         needs=[],
         skipped=skipped,
+        omitted=[(table.namespace, table.name) for table in scope.list_omitted_tables()],
     )
 
 
@@ -53,6 +55,19 @@ def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
                 "revision and migrate them back after the restore, or drop them together with that version table"
             )
     return oids
+
+
+def check_omitted(connection: Driver, manifest: Manifest) -> None:
+    """Raise if a partial backup would record a revision whose tables the target lacks. Alembic would never add them."""
+    omitted = (manifest.own and manifest.own.omitted) or ()
+    missing = [".".join(name) for name in omitted if not oid_of(connection, quoted(*name))]
+    for name in manifest.version_tables if missing else ():
+        if not oid_of(connection, quoted(*name)) or not _revisions(connection, name):
+            raise ConflictError(
+                f"the backup lacks the tables {', '.join(missing)}, but its {'.'.join(name)} would tell Alembic that "
+                "they exist; nothing was changed. Migrate this database to the backup's revision, and then restore "
+                "with overwrite (--overwrite)"
+            )
 
 
 def find_with_partitions(connection: Driver, names: list[Name]) -> dict[Name, int]:
@@ -79,16 +94,10 @@ def create_prerequisites(connection: Driver, manifest: Manifest) -> None:
 
 
 def advance_sequences(connection: Driver, manifest: Manifest) -> None:
-    """Advance each application sequence to its value in the backup, unless the sequence is already past that value."""
+    """Advance each application sequence to its value in the backup, unless it has been used beyond that value."""
     for sequence in manifest.own.sequences if manifest.own else ():
         name = quoted(*sequence.name)
-        value(connection, _ADVANCE.format(name.replace("%", "%%")), name, sequence.last, sequence.given, name)
-
-
-def is_version(name: Name) -> bool:
-    """Return whether a table has Alembic's default name, which the library leaves to the application."""
-    _, table = name
-    return table == table_names.FORMER_VERSION_TABLE
+        value(connection, _ADVANCE.format(name.replace("%", "%%")), name, sequence.last, sequence.given, name, name)
 
 
 def _revisions(connection: Driver, name: Name) -> list[str]:
@@ -104,10 +113,11 @@ _WITH_PARTITIONS = """
     WHERE id = root OR relkind <> 'f'
 """
 # Never reuse a sequence value. The value may have been allocated after the backup, or before the backup for a row that
-# was later deleted.
+# was later deleted. An unused sequence gets the backup's value, which is before its start if it has wrapped around.
 _ADVANCE = """
     SELECT setval(%s, last, given) FROM (
         SELECT %s::bigint AS last, %s::boolean AS given UNION ALL SELECT last_value, is_called FROM {}
+        WHERE is_called OR last_value <> (SELECT seqstart FROM pg_sequence WHERE seqrelid = %s::regclass)
     ) AS position
     ORDER BY last::numeric * (SELECT sign(seqincrement) FROM pg_sequence WHERE seqrelid = %s::regclass) DESC, given DESC
     LIMIT 1

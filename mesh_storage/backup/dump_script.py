@@ -4,42 +4,57 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from itertools import takewhile
 from typing import NamedTuple
 
 from mesh_storage.backup.catalog import Name
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.schema.sql_helpers import quoted
 
 # pg_dump quotes every identifier that has other characters, and qualifies every table with its schema.
 _QUOTED = rb'"(?:[^"]|"")*"'
 _IDENTIFIER = rb"(?:%s|\w+)" % _QUOTED
 _TABLE = rb"%s\.%s" % (_IDENTIFIER, _IDENTIFIER)
 
-OPTIONS = ("--verbose", "--no-tablespaces", "--file=-")
+OPTIONS = ("--verbose", "--create", "--file=-")
 """The options of pg_restore for a script that `read_entries` understands."""
 _START = re.compile(rb"-- TOC entry (\d+) \(class (\d+) OID (\d+)\)$")
-_HEADER = re.compile(rb"-- (?:Data for )?Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: (.*)")
+_HEADER = re.compile(rb"-- (?:Data for )?Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: (.*?)(?:; Tablespace: .*)?$")
 _COPY = re.compile(rb"COPY (%s) (\(.*\)|) FROM stdin;$" % _TABLE)
 _QUOTED_OR_COMMENT = re.compile(rb"--[^\n]*|(%s)|'(?:[^']|'')*'" % _QUOTED)
 """Matches SQL comments, quoted identifiers and string literals, which can contain arbitrary text."""
 _COLUMN_OPTIONS = re.compile(rb"(?m)^ALTER .*? ALTER COLUMN .*? SET \(([^()]+)\)")
 
-CREATE_POLICY = re.compile(
-    rb"(?m)^CREATE POLICY %s ON (%s)( AS RESTRICTIVE|)(?: FOR \w+)?(?: TO )?((?:%s(?:, )?)*)"
-    % (_IDENTIFIER, _TABLE, _IDENTIFIER)
+_COLUMN = re.compile(
+    rb"(?m)^    (%s) ((?:%s|[^\"\n])+?)(?: COLLATE | DEFAULT | NOT NULL| GENERATED | CONSTRAINT |,?$)"
+    % (_IDENTIFIER, _QUOTED)
+)
+_DATABASE_NAME = re.compile(
+    rb"(?m)^((?:ALTER|COMMENT|GRANT|REVOKE) (?:%s|[^\"'])*?\bDATABASE )%s" % (_QUOTED, _IDENTIFIER)
+)
+_SET_OWNER = re.compile(rb"(?m)^ALTER (?:%s|[^\"\n])* OWNER TO %s;$(?=(?:\n(?:--.*)?)*\Z)" % (_QUOTED, _IDENTIFIER))
+"""Matches the last statement of an entry, but no line of a function's body."""
+_SET_LARGE_OBJECT_OWNER = re.compile(rb"(?m)^ALTER LARGE OBJECT \d+ OWNER TO %s;$" % _IDENTIFIER)
+
+CREATE_POLICY = re.compile(rb"(?m)^CREATE POLICY %s ON (%s)( AS RESTRICTIVE|)" % (_IDENTIFIER, _TABLE))
+CREATE_DATABASE = re.compile(rb"(?m)^CREATE DATABASE %s (WITH .*?)(?: TABLESPACE = .*)?;$" % _IDENTIFIER)
+CREATE_LARGE_OBJECT = re.compile(rb"(?m)^SELECT pg_catalog.lo_create\('(\d+)'\);$")
+DATABASE_SETTING = re.compile(
+    rb"(?m)^ALTER (?:ROLE (?P<role>%s) IN )?DATABASE %s " % (_IDENTIFIER, _IDENTIFIER)
+    + rb"(?P<assignment>SET (?P<name>%s(?:\.%s)*) TO (?:'[^']*'|[^';])*;)$" % (_IDENTIFIER, _IDENTIFIER)
 )
 CHECK = re.compile(rb"(?ms)^    CONSTRAINT (%s) CHECK .*?(?=,\n    CONSTRAINT |\n\)(?:;|\n[A-Z]))" % _IDENTIFIER)
 CREATE_INDEX = re.compile(rb"(?m)^CREATE (?:UNIQUE )?INDEX %s ON (?:ONLY )?(%s)" % (_IDENTIFIER, _TABLE))
 GENERATED_COLUMN = re.compile(rb"(?m)^    (%s) .* GENERATED ALWAYS AS \(" % _IDENTIFIER)
 FORCE_ROW_SECURITY = re.compile(rb"(?m)^ALTER TABLE (?:ONLY )?(%s) FORCE ROW LEVEL SECURITY;$" % _TABLE)
-REVOKE_FROM_PUBLIC = re.compile(rb'(?m)^REVOKE (?:%s|[^";])* FROM PUBLIC;$' % _QUOTED)
-SET_OWNER = re.compile(rb"(?m)^ALTER (.*) OWNER TO %s;$(?=(?:\n(?:--.*|SET .*)?)*\Z)" % _IDENTIFIER)
-"""Matches the last statement of an entry, but no line of a function's body."""
+PRIVILEGE_STATEMENT = re.compile(rb'(?m)^(?:GRANT|REVOKE|ALTER DEFAULT PRIVILEGES) (?:%s|[^";])*;$' % _QUOTED)
+SET_TABLESPACE = re.compile(rb"(?m)^SET default_tablespace = (%s);$" % _IDENTIFIER)
 SET_LZ4 = re.compile(rb"(?m)^ALTER TABLE ONLY %s ALTER COLUMN %s SET COMPRESSION lz4;$" % (_TABLE, _IDENTIFIER))
 SET_PARAMETER = re.compile(rb"(?m)^SET (\w+) = .*")
 
 
 class Entry(NamedTuple):
-    """The statements that define one object. `name` and `kind` are empty for the script's preamble."""
+    """The statements that define one object. `name` and `kind` are empty for the script's settings."""
 
     name: str
     kind: str
@@ -60,6 +75,22 @@ class Entry(NamedTuple):
         """Return the variable parts of each matching statement."""
         return [[part.decode(errors="replace") for part in match.groups()] for match in statement.finditer(self.sql)]
 
+    def list_owner_statements(self) -> list[bytes]:
+        return self._owner_pattern.findall(self.sql)
+
+    def omit_owner_statements(self) -> bytes:
+        return self._owner_pattern.sub(b"", self.sql)
+
+    @property
+    def _owner_pattern(self) -> re.Pattern[bytes]:
+        return _SET_LARGE_OBJECT_OWNER if self.kind.startswith("BLOB") else _SET_OWNER
+
+
+class LargeObjectData(NamedTuple):
+    """The statements that write the contents of some large objects."""
+
+    statements: Iterator[bytes]
+
 
 class TableData(NamedTuple):
     """The rows of one table. `table` and the parenthesized `columns` are SQL."""
@@ -74,27 +105,48 @@ class TableData(NamedTuple):
         return namespace, name
 
 
-def read_entries(script: Iterator[bytes]) -> Iterator[Entry | TableData]:
-    """Yield the parts of pg_restore's script. Rows that the caller does not read are skipped."""
+def read_entries(script: Iterator[bytes]) -> Iterator[Entry | TableData | LargeObjectData]:
+    """Yield the parts of pg_restore's script. Data that the caller does not read is skipped."""
     entry = Entry("", "", b"")
     lines: list[bytes] = []
     for line in script:
         if start := _START.match(line):
-            yield entry._replace(sql=b"".join(lines))
+            yield from _separate_settings(entry, lines)
             entry = _read_header(script, *map(int, start.groups()))
             lines = []
-        elif entry.kind == "TABLE DATA" and line.startswith(b"COPY "):
-            if (copy := _COPY.match(line)) is None:
-                raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
-            rows = _read_rows(script)
-            yield TableData(copy[1].decode(), copy[2].decode(), rows)
-            for _ in rows:
+        elif (data := _start_data(entry, line, script)) is not None:
+            yield data
+            for _ in data.rows if isinstance(data, TableData) else data.statements:
                 pass
             entry = Entry("", "", b"")
             lines = []
         elif not line.startswith((b"\\restrict ", b"\\unrestrict ")):  # Only psql understands these commands.
             lines.append(line)
-    yield entry._replace(sql=b"".join(lines))
+    yield from _separate_settings(entry, lines)
+
+
+def _separate_settings(entry: Entry, lines: list[bytes]) -> Iterator[Entry]:
+    """Yield an entry, and then the settings for the next one, which precede that entry's header."""
+    settings: list[bytes] = []
+    end = len(lines)
+    while end and (lines[end - 1] in (b"\n", b"--\n") or lines[end - 1].startswith(b"SET default_table")):
+        end -= 1
+        settings += [lines[end]] if lines[end].startswith(b"SET") else []
+    if entry.kind or any(line.startswith(b"SET") for line in lines[:end]):
+        yield entry._replace(sql=b"".join(lines[:end]))
+    if settings:
+        yield Entry("", "", b"".join(settings))
+
+
+def _start_data(entry: Entry, line: bytes, script: Iterator[bytes]) -> TableData | LargeObjectData | None:
+    if entry.kind == "BLOBS" and line == b"BEGIN;\n":
+        statements = takewhile(b"COMMIT;\n".__ne__, script)
+        return LargeObjectData(statement for statement in statements if statement.startswith(b"SELECT "))
+    if entry.kind != "TABLE DATA" or not line.startswith(b"COPY "):
+        return None
+    if (copy := _COPY.match(line)) is None:
+        raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
+    return TableData(copy[1].decode(), copy[2].decode(), _read_rows(script))
 
 
 def _read_header(script: Iterator[bytes], entry_id: int, catalog: int, oid: int) -> Entry:
@@ -123,6 +175,16 @@ def find_column_options(script: bytes) -> set[str]:
     bare = _QUOTED_OR_COMMENT.sub(lambda word: (word[1] or b"").translate(None, b"()"), script)
     lists = (found.decode(errors="replace") for found in _COLUMN_OPTIONS.findall(bare))
     return {option.partition("=")[0].strip() for options in lists for option in options.split(",")}
+
+
+def read_column_types(table: Entry) -> dict[str, str]:
+    """Return the types in a table's definition by column name, as `format_type` writes them."""
+    return {split_identifiers(name)[0]: kind for name, kind in reversed(table.find(_COLUMN)) if name != "CONSTRAINT"}
+
+
+def rename_database(sql: bytes, name: str) -> bytes:
+    """Make the statements about the backup's database apply to another one."""
+    return _DATABASE_NAME.sub(lambda match: match[1] + quoted(name).encode(), sql)
 
 
 def split_identifiers(sql: str) -> list[str]:

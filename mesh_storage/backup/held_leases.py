@@ -24,12 +24,12 @@ def read(connection: Driver, location: Location) -> str | None:
 
 
 def store(connection: Driver, namespace: str, held: str) -> None:
-    """Insert the rows from `read`. They replace the backup's leases and expired entries, but none of its other rows."""
+    """Insert the rows from `read`. Each replaces an entry of the backup, unless that one never expires."""
     table = quoted(namespace, "mesh_state")
     columns = ", ".join(map(quoted, catalog.list_stored_columns(connection, table)))
     rows = f"json_populate_recordset(NULL::{table}, {Literal(held).as_string(connection)})"
     execute(
         connection,
-        f"DELETE FROM {table} WHERE key IN (SELECT key FROM {rows}) AND ({IS_LEASE} OR expires_at <= now())",
+        f"DELETE FROM {table} WHERE key IN (SELECT key FROM {rows}) AND expires_at IS NOT NULL",
         f"INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM {rows} ON CONFLICT DO NOTHING",
     )

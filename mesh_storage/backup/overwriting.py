@@ -19,7 +19,7 @@ import psycopg
 from mesh_storage import schema
 from mesh_storage._postgres.blocking import engine
 from mesh_storage.backup import catalog
-from mesh_storage.backup.app_tables import find_with_partitions, is_version
+from mesh_storage.backup.app_tables import find_with_partitions
 from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
@@ -107,7 +107,11 @@ def check(existing: Existing, manifest: Manifest, *, overwrite: bool, overwrite_
     catalog.check_kinds(existing.connection, [*location.tables.values()], [*existing.app_owned.values()])
     if location.tables and location.revision is not None and location.revision not in schema.revisions():
         schema.check(location.revision)
-    filled = [name for name in existing.names if not is_version(name) and catalog.has_rows(existing.connection, name)]
+    filled = [
+        name
+        for name in existing.names
+        if name not in manifest.version_tables and catalog.has_rows(existing.connection, name)
+    ]
     if overwrite_all:
         return filled
     named = [*manifest.own_tables] if manifest.own is None or manifest.own.named is None else manifest.own.named
@@ -151,7 +155,6 @@ def prepare_for_load(existing: Existing, foreign_keys: _Dropped, report: Report)
     with _triggers_off(existing):
         if existing.location.tables:
             execute(connection, f"DELETE FROM {quoted(existing.location.namespace, table_names.VERSION_TABLE)}")
-        connection.execute("SET LOCAL default_tablespace = ''")
         keys = [*_drop(connection, _FOREIGN_KEYS_AND_NOT_VALIDATED, oids=oids), *foreign_keys]
         indexes = _drop(connection, _INDEXES, oids=oids)
         try:
@@ -210,34 +213,28 @@ def begin_log(connection: Driver, revision: str, *, created: bool) -> None:
     )
 
 
-def check_columns(connection: Driver, table: str, backed_up: Sequence[str]) -> None:
-    """Raise an error if the backup contains columns that the existing table does not have."""
-    columns = catalog.list_stored_columns(connection, table)
-    if absent := [f"{table}.{name}" for name in backed_up if name not in columns]:
-        raise ConflictError(
-            f"the backup has columns that the tables lack: {', '.join(absent)}; {UNCHANGED}. Add them, or restore "
-            "into another database"
-        )
-    if new := [f"{table}.{name}" for name in columns if name not in backed_up]:
-        logger.warning(
-            "columns that are not in the backup were set to their defaults: %s",
-            ", ".join(new),
-            extra={"event": "restore", "columns": new},
-        )
+def clear_extension_table(connection: Driver, oid: int, *, may_delete: bool) -> bool:
+    """Delete the rows of a table that an extension has registered for pg_dump. Return False for any other table."""
+    registered = rows(connection, _REGISTERED_ROWS, oid)
+    for table, condition in registered:
+        if value(connection, f"SELECT EXISTS (SELECT FROM ONLY {table} {condition})"):
+            _require_overwrite_all(f"the rows of the extension's table {table}", may_delete=may_delete)
+            execute(connection, f"DELETE FROM ONLY {table} {condition}")
+    return bool(registered)
 
 
-@contextmanager
-def redact_data_errors(table: str) -> Generator[None]:
-    """Report a data error during the load by table name only, because the server's message may quote stored values."""
-    try:
-        yield
-    except psycopg.DataError as error:
+def unlink_large_object(connection: Driver, oid: int, *, may_delete: bool) -> None:
+    if value(connection, "SELECT true FROM pg_largeobject_metadata WHERE oid = %s", oid):
+        _require_overwrite_all(f"the large object {oid}", may_delete=may_delete)
+        value(connection, "SELECT lo_unlink(%s)", oid)
+
+
+def _require_overwrite_all(described: str, *, may_delete: bool) -> None:
+    if not may_delete:
         raise ConflictError(
-            f"the rows of the backup do not fit the column types of the existing table {table} (SQLSTATE "
-            f"{error.sqlstate}); {UNCHANGED}. Change the columns back to the types and lengths in the backup, or "
-            "restore into another database",
-            sqlstate=error.sqlstate,
-        ) from error
+            f"the restore would replace {described}; {UNCHANGED}. To return that to the time of the backup too, "
+            "restore with overwrite_all=True (--overwrite-all)"
+        )
 
 
 def explain_violation(error: psycopg.Error) -> ConflictError:
@@ -337,6 +334,10 @@ _TRIGGERS = """
         END, tgname)
     FROM pg_trigger WHERE NOT tgisinternal AND tgrelid = ANY(%(oids)s::oid[])
     ORDER BY (SELECT count(*) FROM pg_partition_ancestors(tgrelid))
+"""
+_REGISTERED_ROWS = """
+    SELECT id::regclass::text, condition FROM pg_extension, unnest(extconfig, extcondition) AS config (id, condition)
+    WHERE id = %s::oid
 """
 _SEQUENCES = """
     SELECT format(

@@ -1,12 +1,14 @@
 """Decide which of a database's objects belong in a backup.
 
-pg_dump writes every definition in the database, except the relations and schemas that are left out here. It has no
-option to leave out a function or an extension, so the manifest lists the entries that a restore must skip.
+A backup has everything that pg_dump writes, except other deployments, the schemas of a hosting provider that nothing
+refers to, and the tables that the caller has not named. pg_dump has no option to leave out a function or an extension,
+so the manifest lists the entries that a restore must skip.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -25,6 +27,8 @@ logger = logging.getLogger("mesh_storage")
 
 _WITHOUT_ROWS = (*table_names.LOG_TABLES, table_names.COMMITS, table_names.REVISION_TABLE, *SEQUENCES)
 """The library's relations whose contents a restore resets."""
+_PARTS_OF_RELATIONS = (1259, 2604, 2606, 2618, 2620, 3256)
+"""The OIDs of `pg_class`, `pg_attrdef`, `pg_constraint`, `pg_rewrite`, `pg_trigger` and `pg_policy`."""
 _NEVER_SHARED = (*table_names.TABLES, table_names.FORMER_VERSION_TABLE)
 _MARKER = "mesh_consensus_log"
 """A table that every deployment has, whatever its revision."""
@@ -46,6 +50,10 @@ class Relation(NamedTuple):
     """The partitioned tables above a partition, or the table that owns a sequence."""
     is_readable: bool
     is_of_extension: bool
+    is_registered: bool
+    """Whether an extension has told pg_dump to keep its rows."""
+    is_version: bool
+    """Whether it has the only column of Alembic's version table."""
 
     @property
     def is_table(self) -> bool:
@@ -67,9 +75,11 @@ class Scope:
     omitted: Sequence[Relation]
     schemas: Sequence[str]
     """The application's schemas."""
-    shared_schemas: Sequence[str]
-    """The schemas that belong to no provider, extension or other deployment."""
+    foreign_schemas: Sequence[str]
+    """The schemas of providers and of other deployments, from which a restore takes only what it needs."""
     excluded_schemas: Sequence[str]
+    is_whole: bool
+    """Whether the backup is that of the database, and therefore has its large objects and its replication."""
 
     @property
     def tables(self) -> dict[str, Relation]:
@@ -80,6 +90,8 @@ class Scope:
         return {key: (table.namespace, table.name) for key, table in self.tables.items()}
 
     def list_dump_options(self) -> Iterator[str]:
+        if not self.is_whole:
+            yield from ("--no-blobs", "--no-publications", "--no-subscriptions")
         yield from (f"--exclude-schema={quoted(name)}" for name in self.excluded_schemas)
         used = {relation.namespace for relation in self.included}
         patterns = {
@@ -92,31 +104,42 @@ class Scope:
         yield from (f"--exclude-table={pattern}" for pattern in sorted(patterns))
         with_rows = {table.oid for table in self.tables.values()}
         for relation in self.included:
-            if relation.kind in ("r", "S") and relation.oid not in with_rows:
+            has_rows = relation.oid in with_rows or (relation.is_registered and relation.namespace in self.schemas)
+            if relation.kind == "S" or (relation.kind == "r" and not has_rows):
                 yield f"--exclude-table-data={quoted(relation.namespace, relation.name)}"
 
     def list_skipped(self, connection: Driver, entries: Sequence[Entry]) -> list[int]:
         """Return the ids of the archive entries that are not the application's, and that it does not need."""
+        incomplete = {*rows(connection, _INCOMPLETE, omitted=[relation.oid for relation in self.omitted])}
         objects = [entry for entry in entries if entry.catalog]
-        pending = column(
-            connection,
-            _OWN_ENTRIES,
-            ids=[entry.id for entry in objects],
-            catalogs=[entry.catalog for entry in objects],
-            oids=[entry.oid for entry in objects],
-            omitted=[relation.oid for relation in self.omitted],
-            schemas=self.schemas,
-            shared=self.shared_schemas,
-        )
-        unneeded = {entry.id: entry for entry in objects}
+        unneeded = {
+            entry.id: entry
+            for entry in objects
+            if (entry.catalog, entry.oid) in incomplete or self._is_foreign(connection, entry)
+        }
+        pending = [dependency for entry in objects if entry.id not in unneeded for dependency in entry.dependencies]
         while pending:
             if entry := unneeded.pop(pending.pop(), None):
                 pending += entry.dependencies
         return sorted(unneeded)
 
+    def _is_foreign(self, connection: Driver, entry: Entry) -> bool:
+        if entry.catalog in _PARTS_OF_RELATIONS:
+            return False  # pg_dump has already left out the omitted relations and their parts.
+        if entry.kind == "SCHEMA":
+            return entry.name not in self.schemas
+        if entry.kind == "EXTENSION":
+            return value(connection, _EXTENSION_SCHEMA, entry.name) in self.foreign_schemas
+        if entry.namespace in self.foreign_schemas:
+            return True
+        is_of_database = entry.kind in ("EVENT TRIGGER", "DEFAULT ACL") or entry.kind.startswith("PUBLICATION")
+        return is_of_database and (re.match(_PROVIDER_ROLES, entry.owner) is not None or not self.is_whole)
+
+    def list_omitted_tables(self) -> list[Relation]:
+        return [t for t in self.omitted if t.is_table and t.namespace in self.schemas and not t.parents]
+
     def warn_about_omitted_tables(self) -> None:
-        omitted = [table for table in self.omitted if table.is_table and table.namespace in self.schemas]
-        if names := [_key(table, self.namespace) for table in omitted if not table.parents]:
+        if names := [_key(table, self.namespace) for table in self.list_omitted_tables()]:
             logger.warning(
                 "these tables are not in the backup, because they were not named: %s",
                 ", ".join(names),
@@ -130,7 +153,10 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
     everything = [Relation(*row) for row in rows(connection, _RELATIONS)]
     relations = [relation for relation in everything if not relation.is_of_extension]
     deployments = {table.namespace for table in relations if table.name == _MARKER} - {namespace}
-    shared = [name for name in column(connection, _SCHEMAS, _PROVIDER_ROLES, namespace) if name not in deployments]
+    of_providers = {*column(connection, _PROVIDER_SCHEMAS, _PROVIDER_ROLES)} - {namespace}
+    if named is None and not deployments:
+        of_providers -= _list_referenced_schemas(connection, of_providers)
+    shared = [name for name in column(connection, _SCHEMAS) if name not in deployments | of_providers]
     schemas = [namespace] if deployments else shared
     library = [relation for relation in relations if _is_of_library(relation, location, named or ())]
     library_oids = {relation.oid for relation in library}
@@ -140,7 +166,8 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
         # The tables of a deployment in `public` may be shared too.
         elsewhere = {*shared, "public"} - {*schemas}
         candidates = (table for table in others if table.namespace in elsewhere)
-        _check_complete(connection, [table for table in candidates if table.name not in _NEVER_SHARED])
+        if deployments:
+            _check_complete(connection, [table for table in candidates if table.name not in _NEVER_SHARED])
     else:
         chosen = _find_named(relations, named, namespace)
     oids = library_oids | {relation.oid for relation in chosen}
@@ -155,6 +182,11 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
         for relation in application
         if relation.is_readable or relation.kind != "S" or library_oids.isdisjoint(relation.parents)
     ]
+    of_extensions = [relation for relation in everything if relation.is_of_extension]
+    if named is None:
+        required += [relation for relation in of_extensions if relation.is_registered and relation.namespace in schemas]
+    else:
+        of_extensions = [relation._replace(is_registered=False) for relation in of_extensions]
     _check_privileges(connection, required)
     _check_dependencies(connection, application, omitted)
     # A policy or a column of this deployment may use a function or a type that all deployments share.
@@ -167,12 +199,28 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
             _key(table, namespace) for table in chosen if named and table.is_table and table.oid not in library_oids
         ],
         sequences=[relation for relation in required if relation.kind == "S"],
-        included=[*included, *(relation for relation in everything if relation.is_of_extension)],
+        included=[*included, *of_extensions],
         omitted=omitted,
         schemas=schemas,
-        shared_schemas=shared,
+        foreign_schemas=sorted(deployments | of_providers),
         excluded_schemas=sorted(deployments - used),
+        is_whole=named is None and not deployments,
     )
+
+
+def is_empty(connection: Driver) -> bool:
+    """Return whether a database has no relations, apart from those of extensions and hosting providers."""
+    of_providers = column(connection, _PROVIDER_SCHEMAS, _PROVIDER_ROLES)
+    relations = (Relation(*row) for row in rows(connection, _RELATIONS))
+    return all(relation.is_of_extension or relation.namespace in of_providers for relation in relations)
+
+
+def _list_referenced_schemas(connection: Driver, schemas: set[str]) -> set[str]:
+    """Return those of the schemas to whose tables the objects outside them refer, also through another of them."""
+    referenced = set[str]()
+    while found := column(connection, _REFERENCED_SCHEMAS, schemas=[*schemas - referenced]):
+        referenced.update(found)
+    return referenced
 
 
 def _key(table: Relation, namespace: str) -> str:
@@ -223,7 +271,8 @@ def _list_companions(
             is_free = not relation.parents and relation.is_readable and relation.namespace in schemas
             is_needed = is_free or not oids.isdisjoint(relation.parents)
         else:
-            is_needed = relation.name == table_names.FORMER_VERSION_TABLE and relation.namespace in namespaces
+            is_of_application = relation.name != table_names.VERSION_TABLE and relation.namespace in namespaces
+            is_needed = relation.is_version and is_of_application
         if is_needed:
             companions.add(relation.oid)
     return companions
@@ -277,17 +326,31 @@ _RELATIONS = """
         ),
         has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
         AND NOT row_security_active(c.oid),
-        EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
+        EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e'),
+        EXISTS (SELECT FROM pg_extension WHERE c.oid = ANY(extconfig)),
+        relkind = 'r' AND ARRAY(
+            SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+        ) = '{version_num}'
     FROM pg_class AS c JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't' AND c.oid >= 16384
     AND nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY 2, 3
 """
-_SCHEMAS = """
-    SELECT nspname::text FROM pg_namespace AS n
-    WHERE nspname !~ '^(pg_|information_schema$)' AND pg_get_userbyid(nspowner) !~ %s
-    AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = n.tableoid AND objid = n.oid AND deptype = 'e')
-    AND NOT (nspname = 'extensions' AND to_regrole('supabase_admin') IS NOT NULL)
-    OR nspname IN ('public', %s)
+_SCHEMAS = "SELECT nspname::text FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)'"
+_PROVIDER_SCHEMAS = """
+    SELECT nspname::text FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$|public$)'
+    AND (pg_get_userbyid(nspowner) ~ %s OR nspname = 'extensions' AND to_regrole('supabase_admin') IS NOT NULL)
+"""
+# The address of a foreign key, of a view's rule and of a policy begins with the schema of their relation.
+_REFERENCED_SCHEMAS = """
+    SELECT DISTINCT nspname::text FROM pg_depend
+    JOIN pg_class AS c ON refclassid = c.tableoid AND refobjid = c.oid AND relkind IN ('r', 'p', 'v', 'm')
+    JOIN pg_namespace AS n ON n.oid = relnamespace AND nspname = ANY(%(schemas)s)
+    WHERE deptype = 'n' AND classid = ANY('{pg_constraint, pg_rewrite, pg_policy}'::regclass[])
+    AND (pg_identify_object_as_address(classid, objid, 0)).object_names[1] <> ALL(%(schemas)s)
+    AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
+"""
+_EXTENSION_SCHEMA = """
+    SELECT nspname::text FROM pg_extension JOIN pg_namespace AS n ON n.oid = extnamespace WHERE extname = %s
 """
 _USED_SEQUENCES = """
     SELECT refobjid::bigint FROM pg_attrdef AS d JOIN pg_depend ON classid = d.tableoid AND objid = d.oid
@@ -334,20 +397,10 @@ _UNMET_NEEDS = f"""
     ) AS attached (relation)
     WHERE relation = ANY(%(included)s::oid[]) ORDER BY relation, catalog <> 'pg_class'::regclass, 1
 """
-# pg_dump has already left out the omitted relations and their parts.
-_OWN_ENTRIES = f"""
+_INCOMPLETE = f"""
     {_DEPENDENTS}
-    SELECT entry FROM unnest(%(ids)s::int[], %(catalogs)s::oid[], %(oids)s::oid[]) AS entries (entry, class, object)
-    WHERE class = ANY('{{pg_constraint, pg_trigger, pg_policy, pg_rewrite, pg_attrdef}}'::regclass[])
-    OR class = 'pg_class'::regclass AND object <> ALL(%(omitted)s::oid[])
-    OR (class, object) NOT IN (SELECT catalog, id FROM dependent) AND CASE class::regclass
-        WHEN 'pg_cast'::regclass THEN true
-        WHEN 'pg_default_acl'::regclass THEN false
-        WHEN 'pg_namespace'::regclass THEN (SELECT nspname = ANY(%(schemas)s) FROM pg_namespace WHERE oid = object)
-        WHEN 'pg_extension'::regclass THEN (
-            SELECT nspname = ANY(%(shared)s) FROM pg_extension AS e JOIN pg_namespace AS n ON n.oid = extnamespace
-            WHERE e.oid = object
-        )
-        ELSE (pg_identify_object(class, object, 0)).schema IN (SELECT quote_ident(unnest(%(shared)s::text[])))
-    END
+    SELECT catalog::bigint, id::bigint FROM dependent
+    WHERE catalog = 'pg_class'::regclass AND id = omitted OR catalog <> ALL(
+        '{{pg_class, pg_constraint, pg_trigger, pg_policy, pg_rewrite, pg_attrdef}}'::regclass[]
+    )
 """

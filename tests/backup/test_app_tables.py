@@ -256,6 +256,7 @@ def test_backup_accepts_inherited_tables_and_quoted_or_qualified_names(
     run(
         service, ODD, "INSERT INTO heirs VALUES (1); INSERT INTO parents VALUES (2)", 'CREATE TABLE "app.My devices" ()'
     )
+    run(service, "DROP TABLE alembic_version")
     named = ["heirs", "public.parents", 'app."My devices"', "sites", "sites", "regions"]
     made = backup.backup(service, tmp_path / "backup", tables=named)
     assert (made.rows["heirs"], made.rows["parents"], made.rows["app.My devices"]) == (1, 1, 3)
@@ -291,6 +292,7 @@ def test_backup_includes_alembic_version_table_from_schemas_of_selected_tables(
 
 
 def test_restore_fails_without_the_table_of_a_foreign_key(service: Server, bare: Server, tmp_path: Path) -> None:
+    run(service, "DROP TABLE alembic_version")
     backup.backup(service, tmp_path / "backup", tables=["regions", "sites"])
     with pytest.raises(ConfigurationError, match=r'sites_main_ticket_fkey needs.*"app.My devices" does not exist'):
         backup.restore(bare, tmp_path / "backup")

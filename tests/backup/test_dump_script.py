@@ -32,17 +32,17 @@ def test_table_data_keeps_names_and_rows(table, columns):
 
 @SEEDED
 @given(NAMES, NAMES, st.sampled_from(["", " AS RESTRICTIVE"]), st.lists(NAMES, max_size=2))
-def test_policy_entry_yields_its_table_kind_and_roles(policy, name, kind, roles):
+def test_policy_entry_yields_its_table_and_kind(policy, name, kind, roles):
     table = f"public.{quote(name)}"
     listed = ", ".join(map(quote, roles))
     sql = f"CREATE POLICY {quote(policy)} ON {table}{kind} FOR SELECT{listed and ' TO '}{listed} USING (true);\n"
-    _, entry = read(sql, "POLICY", policy)
-    assert (entry.name, entry.find(dump_script.CREATE_POLICY)) == (policy, [[table, kind, listed]])
+    (entry,) = read(sql, "POLICY", policy)
+    assert (entry.name, entry.find(dump_script.CREATE_POLICY)) == (policy, [[table, kind]])
 
 
 def test_unread_rows_are_not_mistaken_for_statements():
-    *_, last = read("COPY s.t (a) FROM stdin;\n-- TOC entry 5 (class 0 OID 0)\nDROP TABLE t;\n\\.\nSELECT 1;\n")
-    assert last.sql == b"SELECT 1;\n"
+    *_, last = read("COPY s.t (a) FROM stdin;\n-- TOC entry 5 (class 0 OID 0)\nDROP TABLE t;\n\\.\nSET a = 1;\n")
+    assert last.sql == b"SET a = 1;\n"
 
 
 @pytest.mark.parametrize(

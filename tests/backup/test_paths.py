@@ -16,6 +16,7 @@ import pytest
 
 from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, UnavailableError, backup, schema
 from mesh_storage.backup import client_tools
+from mesh_storage.backup.manifest import Manifest
 from tests.backup.helpers import Saved
 
 IN_THE_WAY: dict[str, Callable[[Path], object]] = {
@@ -40,7 +41,8 @@ def test_backup_does_not_overwrite_path_created_while_it_runs(storage: MeshStora
 
     with pytest.raises(AlreadyExistsError):
         storage.backup(tmp_path / "backup", progress=write)
-    assert [path.read_text() for path in tmp_path.iterdir()] == ["precious"]
+    assert (tmp_path / "backup").read_text() == "precious"
+    assert Manifest.read(tmp_path / "backup.unverified").rows
 
 
 def test_backup_rejects_invalid_destination_path(storage: MeshStorage, tmp_path: Path) -> None:
@@ -58,6 +60,7 @@ def in_child(url: str, path: Path, work: str, prelude: str = "") -> str:
 import resource, sys
 from pathlib import Path
 from mesh_storage import MeshStorage, MeshStorageError, backup  # Loaded before the process gives its rights away.
+from mesh_storage.backup.manifest import Manifest
 with MeshStorage.open(sys.argv[1]) as storage:
     {prelude}
     try:

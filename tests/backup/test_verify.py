@@ -108,14 +108,14 @@ def test_backup_that_cannot_be_verified_is_kept_with_unverified_suffix(
     assert storage.restore(tmp_path / "backup.unverified", overwrite=True).rows["mesh_messages"] == 51
 
 
-def test_backup_that_fails_verification_is_deleted(storage: MeshStorage, tmp_path: Path) -> None:
+def test_damaged_backup_is_kept_under_another_name(storage: MeshStorage, tmp_path: Path) -> None:
     def harm(progress: Progress) -> None:
         if progress.step == "sum" and progress.done == progress.total:
             next(tmp_path.rglob("toc.dat")).write_bytes(b"")
 
-    with pytest.raises(InvalidInputError, match=r"toc\.dat' was truncated or altered"):
+    with pytest.raises(InvalidInputError, match=r"is damaged.*toc\.dat' was truncated or altered.*backup\.failed"):
         storage.backup(tmp_path / "backup", verify=True, progress=harm)
-    assert list(tmp_path.iterdir()) == []
+    assert [path.name for path in tmp_path.iterdir()] == ["backup.failed"]
 
 
 @pytest.mark.timing
@@ -172,11 +172,10 @@ def test_metadata_of_file_managers_is_ignored(backup_copy):
     assert backup.verify(backup_copy) == expected
 
 
-def test_failed_verification_says_how_to_keep_the_dump_of_a_damaged_database(storage, raw, tmp_path):
+def test_failed_verification_keeps_the_dump_of_a_damaged_database(storage, raw, tmp_path):
     raw.execute("SET session_replication_role = replica")  # This skips the foreign key.
     storage.nodes.add(Node(name="damaged", ip_address="10.0.0.1"))
     raw.execute("UPDATE nodes SET mesh_id = 'missing'")
-    with pytest.raises(MeshStorageError, match=r"the dump was removed.*without --verify"):
+    with pytest.raises(MeshStorageError, match=r"is not restorable.*nodes_mesh_id_fkey.*backup\.failed"):
         storage.backup(tmp_path / "backup", verify=True)
-    assert [*tmp_path.iterdir()] == []
-    assert storage.backup(tmp_path / "backup").rows["nodes"] >= 1
+    assert Manifest.read(tmp_path / "backup.failed").rows["nodes"] >= 1

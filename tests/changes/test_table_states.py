@@ -16,6 +16,9 @@ TABLES = """
     CREATE TABLE new_readings PARTITION OF readings FOR VALUES FROM (10) TO (20);
     CREATE TABLE loaded (LIKE readings);
     INSERT INTO readings VALUES (1, 5), (11, 7);
+    CREATE TYPE point_of_sale AS (name text, moods mood[]);
+    CREATE TABLE shops (id integer PRIMARY KEY, place point_of_sale);
+    INSERT INTO shops VALUES (1, ('north', '{good}'));
     CREATE TABLE prices (id integer PRIMARY KEY, value integer);
     CREATE TABLE new_prices (id integer PRIMARY KEY, value integer);
     INSERT INTO prices VALUES (1, 5);
@@ -55,7 +58,7 @@ HARMLESS = [
 def admin(mesh_storage_databases):
     with mesh_storage_databases.fresh() as url, psycopg.connect(url, autocommit=True) as connection:
         connection.execute(TABLES)
-        for table in ("readings", "prices", "new_prices"):
+        for table in ("readings", "prices", "new_prices", "shops"):
             migrate(url, partial(schema.watch_table, table=table))
         connection.url = url
         yield connection
@@ -111,6 +114,37 @@ def test_large_batch_notices_a_dropped_partition(admin, storage):
     admin.execute("DROP TABLE old_readings; UPDATE readings SET value = 1")
     with pytest.raises(CompactedError):
         next(batches)
+
+
+@pytest.mark.parametrize(
+    "change", ["ALTER TYPE mood RENAME VALUE 'good' TO 'fine'", "ALTER TYPE point_of_sale DROP ATTRIBUTE name"]
+)
+def test_change_of_a_nested_type_invalidates_cursors(admin, storage, change):
+    cursor = storage.changes.since(None, ["shops"]).cursor
+    admin.execute(change)
+    with pytest.raises(CompactedError):
+        storage.changes.since(cursor, ["shops"])
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        """ALTER TABLE mesh_state DISABLE TRIGGER USER; UPDATE mesh_state SET value = 'new';
+        ALTER TABLE mesh_state ENABLE TRIGGER USER""",
+        "ALTER TABLE mesh_state ALTER value TYPE bytea USING 'new'",
+    ],
+)
+def test_mirror_of_a_library_table_follows_a_change_without_a_trigger(admin, storage, change):
+    storage.state.put("a", b"old")
+    with storage.mirror("state", poll=0.02) as mirror:
+        admin.execute(change)
+        assert eventually(lambda: mirror["a"].value == b"new")
+
+
+def test_cursor_does_not_wait_for_the_migration_of_a_partitioned_table(admin, storage):
+    with admin.transaction():
+        admin.execute("LOCK readings")
+        assert storage.changes.since(storage.changes.cursor(), ["nodes"]).changes == []
 
 
 def test_cursor_without_checksums_resumes_and_then_notices_changes(admin, storage):

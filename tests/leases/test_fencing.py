@@ -180,6 +180,22 @@ def test_lease_takeover_waits_for_fenced_commit_in_progress(
 
 
 @pytest.mark.one_server
+@pytest.mark.parametrize("call", ["put", "update"])
+def test_eviction_waits_for_fenced_commit_in_progress(storage, mesh_storage_url, raw, call):
+    def evict():
+        entry = storage.state.get("leader")
+        entry.value = b"b"
+        storage.state.update(entry) if call == "update" else storage.state.put("leader", b"b", if_version=entry.version)
+
+    with storage.lease("leader", b"a", ttl=HOUR), ThreadPoolExecutor(1) as threads:
+        with psycopg.connect(mesh_storage_url) as committing:
+            committing.execute("SELECT FROM mesh_state FOR KEY SHARE")
+            evicting = threads.submit(evict)
+            assert eventually(lambda: raw.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount)
+        evicting.result(30)
+
+
+@pytest.mark.one_server
 def test_deferred_trigger_error_is_not_reported_as_lost_lease(storage: MeshStorage, raw: Raw) -> None:
     at_commit(raw, "mesh_routing_table", "PERFORM 1 / 0")
     with storage.lease("leader", b"a", ttl=HOUR) as lease, pytest.raises(InvalidInputError) as error:

@@ -19,6 +19,7 @@ from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.waiting import READY_R, READY_W, WAIT_R, WAIT_W, Ready, Wait, wait, wait_async, wait_poll
 
 from mesh_storage._postgres.statement import Row, log_statement, sql_logger
+from mesh_storage._util import clock
 
 __all__ = ["READY_R", "READY_W", "WAIT_R", "WAIT_W", "PQGen", "Ready", "Wait"]
 __all__ += ["error_from_result", "execute", "wait", "wait_async", "wait_poll"]
@@ -110,13 +111,16 @@ def reading_buffered_data[T](gen: PQGen[T], is_readable: Callable[[], object]) -
         return result
 
 
-def calling_while_idle[T](gen: PQGen[T], callback: Callable[[], None]) -> PQGen[T]:
-    """Run a psycopg generator, and call `callback` whenever an interval of the wait has passed without any data."""
+def calling_while_idle[T](gen: PQGen[T], callback: Callable[[float], None]) -> PQGen[T]:
+    """Run a psycopg generator. After each interval without data, pass the seconds since the last data to `callback`."""
+    ready_at = clock.now()
     try:
         state = next(gen)
         while True:
-            if not (ready := (yield state)):
-                callback()
+            if ready := (yield state):
+                ready_at = clock.now()
+            else:
+                callback(clock.now() - ready_at)
             state = gen.send(ready or Ready.NONE)
     except StopIteration as end:
         result: T = end.value

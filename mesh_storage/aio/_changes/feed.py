@@ -74,10 +74,15 @@ class AsyncFollower(AsyncSignal):
         self.ending = ending
 
     @asynccontextmanager
-    async def begin(self, pool: AsyncPool, options: TransactionOptions) -> AsyncGenerator[AsyncTransaction]:
-        """Provide a transaction for one query of this watch. The query is aborted when the watch should end."""
+    async def begin(
+        self, pool: AsyncPool, options: TransactionOptions, patience: float = math.inf
+    ) -> AsyncGenerator[AsyncTransaction]:
+        """Provide a transaction for one query of this watch.
+
+        The query is aborted when the watch should end, or when the server has sent nothing for `patience` seconds.
+        """
         async with await pool.acquire(options) as transaction:
-            with transaction.connection.aborting_if(self.ending.is_due):
+            with transaction.connection.aborting_if(lambda silence: silence > patience or self.ending.is_due()):
                 yield transaction
 
     def advance(self, reading: Reading) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Iterator
 
 from mesh_storage._changes.cursor import BEGINNING, Cursor, decode
@@ -11,7 +12,6 @@ from mesh_storage._changes.sql import LARGEST_WHOLE, ChangeQuery
 from mesh_storage._changes.types import Batch, Watchable, name_of
 from mesh_storage._kv.timing import CampaignStoppedError
 from mesh_storage._postgres.channels import choose_watch_channels
-from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import Outage, is_unavailable_or_timed_out, track_watch
 from mesh_storage._queue.handlers import Stop, check_stop
@@ -155,13 +155,21 @@ class AsyncWatch:
             if self._feed is not None:
                 self._feed.begin_read(follower)
             started = clock.now()
+            timeout = self._timeout if self._timeout < _LONGEST_TIMEOUT_S else None
             try:
-                return Reading(started, *await self._query(spool))
+                return Reading(started, *await self._query(spool, timeout))
             except SchemaMismatchError:  # This error is raised before any row has been spooled.
                 # A migration may have dropped a column of an application table, so retry with the current columns.
                 if not self._reader.forget():
                     raise
-                return Reading(started, *await self._query(spool))
+                return Reading(started, *await self._query(spool, timeout))
+            except (StorageTimeoutError, UnavailableError) as error:
+                if timeout is None or clock.now() < started + timeout:
+                    raise
+                self._ending.note_outage()
+                raise WaitersBusyError("the query was late, and is repeated with a longer timeout") from error
+            finally:
+                self._timeout = max(_SHORTEST_TIMEOUT_S, _TIMEOUT_FACTOR * (clock.now() - started))
 
     def parts(self, reading: Reading, spool: Spool) -> Iterator[Batch]:
         """Yield the spooled changes as batches. The cursor advances only after the last batch has been consumed."""
@@ -174,34 +182,22 @@ class AsyncWatch:
         follower.had_changes = bool(len(spool))
         follower.advance(reading)
 
-    async def _query(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
+    async def _query(self, spool: Spool, timeout: float | None) -> tuple[ChangeQuery, Cursor]:
         """Write the changed rows to the spool, and return the query that decodes them and the new cursor."""
         since = self.follower.cursor
-        query, now, rows = await self._read_whole(since)
+        options = TransactionOptions(read_only=True, overflow=True, timeout=timeout)
+        async with self.follower.begin(self._pool, options) as transaction:
+            query, now, rows = await self._reader.read(transaction, since, LARGEST_WHOLE + 1)
         # Write all rows of a large batch to the spool before returning. The transaction can then end before the caller
         # starts to process the batch.
         if rows is None:
-            async with self.follower.begin(self._pool, _READING) as transaction:
+            # Any size is possible, so only a long silence counts. It includes the server's sort of the keys.
+            patience = math.inf if timeout is None else _TIMEOUT_FACTOR * timeout
+            async with self.follower.begin(self._pool, _READING, patience) as transaction:
                 return await self._reader.read_into(spool, transaction, since)
         if rows:
             spool.append(rows)
         return query, now
-
-    async def _read_whole(self, since: Cursor | None) -> tuple[ChangeQuery, Cursor, list[Row] | None]:
-        """Read a batch of limited size. A late query is repeated on another connection, with a longer timeout."""
-        while True:
-            timeout = self._timeout if self._timeout < _LONGEST_TIMEOUT_S else None
-            options = TransactionOptions(read_only=True, overflow=True, timeout=timeout)
-            started = clock.now()
-            try:
-                async with self.follower.begin(self._pool, options) as transaction:
-                    return await self._reader.read(transaction, since, LARGEST_WHOLE + 1)
-            except StorageTimeoutError, UnavailableError:
-                if timeout is None or clock.now() < started + timeout or self._ending.is_due():
-                    raise
-                self._ending.note_outage()
-            finally:
-                self._timeout = max(_SHORTEST_TIMEOUT_S, _TIMEOUT_FACTOR * (clock.now() - started))
 
     async def _may_continue(self) -> bool:
         """Return False after a stop request, and raise `ConflictError` if a lease was lost."""

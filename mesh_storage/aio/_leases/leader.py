@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import cast
 
@@ -17,7 +17,7 @@ from mesh_storage._util.backoff import Backoff
 from mesh_storage._util.clock import now
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep
 from mesh_storage.aio._concurrency.callbacks import call_work, check_work
-from mesh_storage.aio._concurrency.primitives import run_cancellable
+from mesh_storage.aio._concurrency.primitives import IS_CANCELLABLE, run_cancellable
 from mesh_storage.aio._leases.lease import AsyncLease
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.errors import (
@@ -91,8 +91,9 @@ class AsyncLeader:
                 started = now()
                 if lease.held:
                     reasons = (self._is_stopping, lambda: lease.term.is_lost)
-                    with call.registered():
+                    with nullcontext() if IS_CANCELLABLE else call.registered():
                         error = await run_cancellable(partial(self._call_work, lease), reasons, STOP_CHECK_S, self._end)
+                was_interrupted = call.was_just_interrupted()
                 if now() - started > self._longest_pause:
                     self._backoff.reset()
         except ClosedError:
@@ -100,7 +101,7 @@ class AsyncLeader:
                 return False
             raise
         # Decide only now, because the release discovers a loss that a fenced commit has met before the next renewal.
-        if error is None and not lease.term.is_lost and not call.was_interrupted:
+        if error is None and not lease.term.is_lost and not was_interrupted:
             return False
         if not self._pool.closed and (error is not None or not self._is_stopping()):
             self._log_interruption(error)
@@ -125,7 +126,8 @@ class AsyncLeader:
     def _is_fatal(self, error: MeshStorageError) -> bool:
         # A plain function blocks the event loop until the lease is lost, and would otherwise be called forever.
         is_wrong_kind = isinstance(error, InvalidInputError) and error.field == "work"
-        return is_wrong_kind or (isinstance(error, _FATAL) and not self._pool.closed)
+        is_forked = self._lease.term.process.is_inherited
+        return is_wrong_kind or is_forked or (isinstance(error, _FATAL) and not self._pool.closed)
 
     def _log_interruption(self, error: MeshStorageError | None) -> None:
         """Log why the work has ended. The error's text may contain a stored value, so it gets the level DEBUG."""

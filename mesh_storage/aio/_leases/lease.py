@@ -22,6 +22,7 @@ from mesh_storage._postgres.transaction.options import Fence, TransactionOptions
 from mesh_storage._postgres.transaction.retry import is_unavailable_or_timed_out
 from mesh_storage._util.arguments import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage._util.clock import now
+from mesh_storage._util.fork_safety import Process
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, AsyncNotifications, AsyncWaiter, yield_to_leader
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_in_context, uninterrupted
 from mesh_storage.aio._leases.renewal_group import AsyncRenewalGroup
@@ -48,6 +49,8 @@ class _Entry(NamedTuple):
 
     version: int
     updated_at: datetime
+    process: Process
+    """The entry of a parent process is not that of its forked child."""
 
 
 class AsyncLease:
@@ -229,7 +232,7 @@ class AsyncLease:
                     actual=present.version,
                     holder=present.value,
                 )
-            if present is not None and (present.version, present.updated_at) != self._own_entry:
+            if present is not None and (present.version, present.updated_at, Process.current) != self._own_entry:
                 return present
             try:
                 if await self._try_acquire(present, timeout):
@@ -270,8 +273,8 @@ class AsyncLease:
                 # INSERT is not safe to use, because it is allocated before the INSERT waits for a conflicting row.
                 # During that wait, another holder may receive a larger version. An UPDATE allocates its version while
                 # the row is locked.
-                (row,) = await context.transaction.fetch_all(MARK_LEASE, {"key": self._name})
-                self._own_entry = _Entry(*row)
+                ((version, updated_at),) = await context.transaction.fetch_all(MARK_LEASE, {"key": self._name})
+                self._own_entry = _Entry(version, updated_at, Process.current)
                 token = self._own_entry.version
             assert token is not None, "the entry was stored"
             self._hold(LeaseTerm(self._name, token, self._ttl.total_seconds(), requested_at, self._is_stopping))
@@ -325,7 +328,11 @@ class AsyncLease:
         """Renew the lease with its group, or else alone, which waits for a lock and finds out about a loss."""
         assert self._group is not None, "an acquired lease has a group"
         if term.renewed_at == self._seen_renewal:
-            await self._group.renew(self._storage, self._pool, term, self._request_timeout)
+            try:
+                await self._group.renew(self._storage, self._pool, term, self._request_timeout)
+            except MeshStorageError as error:
+                if is_unavailable_or_timed_out(error):  # Any other error may concern only another lease's row.
+                    raise
         if term.renewed_at == self._seen_renewal and term.left:
             async with self._begin_request("renewals", min(term.left, self._request_timeout)) as (uow, _):
                 requested_at = now()

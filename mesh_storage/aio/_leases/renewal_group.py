@@ -49,5 +49,6 @@ class AsyncRenewalGroup:
 
     def _list_due(self) -> list[LeaseTerm]:
         """Return the leases to renew. One that the application has abandoned without a release has to expire."""
+        self._terms -= {term for term in self._terms.copy() if not term.left}
         longest = self._ttl.total_seconds() * (1 - _EARLIEST_RENEWAL)
         return [term for term in self._terms.copy() if 0 < term.left < longest and term.is_in_block()]

@@ -41,6 +41,7 @@ from mesh_storage.aio._changes.waiter import STOP_CHECK_S, AsyncNotifications, A
 from mesh_storage.aio._concurrency.callbacks import call_handler
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_gracefully
 from mesh_storage.aio._leases.locking_transactions import AsyncHandlerTransaction
+from mesh_storage.aio._leases.requests import take_urgent_turn
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._queue.consumer_queue import AsyncConsumerQueue
@@ -438,8 +439,9 @@ class AsyncConsumer:
         if leased:
             extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             extend = partial(AsyncConsumerQueue.extend_held, lease=self._options.lease)
-            if await self._on_each_worker(extending, leased, extend):
-                return self._extension_interval / 4
+            async with take_urgent_turn(self._pool, timeout):
+                if await self._on_each_worker(extending, leased, extend):
+                    return self._extension_interval / 4
         return self._extension_interval
 
     async def _log_lost(self, delivery: Delivery, error: Exception) -> None:
