@@ -25,8 +25,9 @@ _QUOTED_OR_COMMENT = re.compile(rb"--[^\n]*|(%s)|'(?:[^']|'')*'" % _QUOTED)
 """Matches SQL comments, quoted identifiers and string literals, which can contain arbitrary text."""
 _COLUMN_OPTIONS = re.compile(rb"(?m)^ALTER .*? ALTER COLUMN .*? SET \(([^()]+)\)")
 
+# The column of a typed table has no type, but continues with a keyword. No type begins with capitals.
 _COLUMN = re.compile(
-    rb"(?m)^    (%s) ((?:%s|[^\"\n])+?)(?: COLLATE | DEFAULT | NOT NULL| GENERATED | CONSTRAINT |,?$)"
+    rb"(?m)^    (%s) (?![A-Z]{3})((?:%s|[^\"\n])+?)(?: COLLATE | DEFAULT | NOT NULL| GENERATED | CONSTRAINT |,?$)"
     % (_IDENTIFIER, _QUOTED)
 )
 _DATABASE_NAME = re.compile(

@@ -19,7 +19,7 @@ RECIPES = {
         CREATE TYPE {s}.span AS RANGE (subtype = float8);
         CREATE DOMAIN {s}.positive AS integer DEFAULT 1 NOT NULL CHECK (VALUE > 0);
         CREATE TABLE {s}.typed (pair {s}.pair, span {s}.span, number {s}.positive);
-        INSERT INTO {s}.typed VALUES ((1, '{{good}}'), '[1,2)', 5);
+        INSERT INTO {s}.typed VALUES ((1, '{{good}}'), '[1,2)', 2);
         ALTER DOMAIN {s}.positive ADD CONSTRAINT small CHECK (VALUE < 3) NOT VALID;
         CREATE TABLE {s}.pairs OF {s}.pair (PRIMARY KEY (a));
         COMMENT ON CONSTRAINT small ON DOMAIN {s}.positive IS 'unchecked'
