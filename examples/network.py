@@ -108,7 +108,7 @@ def follow(table: Table, source: str, target: str) -> list[str]:
 
 def read_network(path: Path) -> Network:
     """Read a network in Internet Topology Zoo format, whose nodes have label, Latitude and Longitude attributes."""
-    content = topology.read_file(path, strict=False)  # Many of these networks repeat a label.
+    content = topology.read_file(path, strict=False)  # One of these networks has links from a city to itself.
     cities = [node.values["name"] for node in content.nodes]
     positions = {
         node.values["name"]: (float(node.extra["Latitude"]), float(node.extra["Longitude"]))

@@ -14,6 +14,7 @@ from mesh_storage.topology.columns import (
     COLUMNS,
     COMMON_VALUES,
     DIRECTIONS,
+    ROLES,
     SYNONYMS,
     choose_address,
     column_of,
@@ -22,6 +23,7 @@ from mesh_storage.topology.columns import (
     is_host,
     is_labels,
     list_examples,
+    mentions_address,
     normalized,
     parse_address,
     quoted,
@@ -31,12 +33,15 @@ from mesh_storage.topology.grids import find_column
 from mesh_storage.topology.records import (
     CONVERT,
     ENDS,
+    GENERATED_ID,
     HEADER,
     LENIENT,
+    Kind,
     Layout,
     Options,
     Problem,
     RefusalError,
+    Remedy,
     Row,
     Table,
     choose_column,
@@ -46,7 +51,9 @@ from mesh_storage.topology.records import (
 
 _REQUIRED = frozenset({"name", "ip_address", "source", "target"})
 _MAYBE_ADDRESS = re.compile(r"^ip|ip(v?[46])?\d?$|addr|^host(name)?$|^mgmt|^management")
-_OTHER_ADDRESS = re.compile(r"gateway|gw|mask|subnet|network|dns|ntp|peer|neighbor|remote|proxy|localaddresses")
+_OTHER_ADDRESS = re.compile(r"gateway|gw|mask|subnet|network|dns|ntp|peer|neighbor|remote|proxy|nexthop|localaddresses")
+_NO_ADDRESS = re.compile(r"range|pool|prefix|block|scope|broadcast|(start|end)(ip|addr|$)|version|firmware")
+"""Matches the headers of ranges and version numbers, whose values may look like addresses."""
 _SECOND_ADDRESS = re.compile(r"bmc|ipmi|^ilo|drac|oob|^old|old$|^prev|former|backup")
 _OTHER_SUBJECT = re.compile(r"^(vm|guest|virtualmachine|instance|container|pod)(name)?$|^neighbou?r(?!s|count)")
 _MAYBE_SUBJECT = re.compile(
@@ -65,12 +72,21 @@ _ATTRIBUTE = re.compile(
     r"(s|name|id|code|number|no|group)?"
 )
 """Matches a familiar property of a device, which is neither what a row describes nor the end of a link."""
+_MAYBE_NAME = re.compile(r"(?!user|login|first|last|full|file|parent).*(name|label)|title|text|(device|host|asset)id")
+_OTHER_WORD = re.compile(r"ports|port\d+|parts?|posts?|stats|states|cast")
+"""Matches the words that resemble one of our columns, but have their own meaning."""
 _OTHER_END = re.compile(
     r"^(remote|peer|neighbo|connect(ed|s)to|cable|side|termination|local(int|port)|[abz](end|side)|end[abz]$)"
 )
 _UPLINKS = ("switch", "router")
 _HOST_HEADERS = ("host", "hostname", "address")
 _OTHER_UNIT = re.compile("bandwidth[kgt]?bps|latency[nuµμ]?s")
+_EXPORTED = {
+    "meshes": {*COLUMNS["meshes"]},
+    "nodes": {"name", "ip_address", "region_id", "public_key"},
+    "routes": COLUMNS["routes"].keys() - {"source_mesh", "target_mesh"},
+}
+"""The columns by which an export is recognized."""
 _MAX_LISTED = 40
 
 
@@ -84,6 +100,8 @@ class ColumnMapping:
         self._is_graphml = table.layout is Layout.GRAPHML
         self.fallbacks: dict[str, list[str]] = {"name": [], "ip_address": []}
         """The headers to try if a row has no value under the column's own header."""
+        self.may_use_id_as_address = False
+        """Whether the key of a JSON object or the id of a GraphML node is the last fallback for the address."""
         self.labels = {
             key: header
             for key, wanted in options.labels.items()
@@ -101,14 +119,18 @@ class ColumnMapping:
         """The header of each column."""
         self.candidates = self._rank_headers()
         self._own = {column.name for header in table.samples if (column := column_of(table.kind, header))}
-        self.is_export = self._own >= {"name", "ip_address", "region_id", "public_key"}
+        self.is_export = self._own >= _EXPORTED[table.kind]
+        is_exact = table.layout is Layout.PLAIN and table.samples.keys() <= COLUMNS[table.kind].keys()
+        self.clears_values = self.is_export or is_exact
+        """Whether an empty cell sets the default. In another tool's file, it means that the value is unknown."""
         present = {*self.chosen, *self._disabled, *(_REQUIRED & self.candidates.keys())}
         if table.is_grid:  # In other formats, only some of the items may have the misspelled key.
             present |= self._own
         self._misspelled = {
             header: name
             for header in self._list_unused()
-            if not recognize_header(table.kind, header) and (name := find_misspelled(table.kind, header, present))
+            if not _is_familiar(table.kind, header) and (name := find_misspelled(table.kind, header, present))
+            if not self._has_other_meaning(name, header)
         }
         has_own_keys = self._own >= ({*ENDS} if table.kind == "routes" else {"name"})
         self._is_ours = table.layout in (Layout.PLAIN, Layout.GRAPHML) and self._has_own_headers(has_keys=has_own_keys)
@@ -170,10 +192,21 @@ class ColumnMapping:
                 has_labels = self._is_ours and any(map(is_labels, values))
             return has_labels and header not in self.labels.values()
         if name == "direction":
-            return any(str(value).lower() in DIRECTIONS for value in values)
+            return any(str(value).strip().lower() in DIRECTIONS for value in values)
+        if self._has_other_meaning(name, header):
+            return False
         if self._is_graphml:  # Other programs write attributes such as `Version` with other meanings.
             return header == name != "id" or (name in self.guessed and name in {"ip_address", *self._own} & _REQUIRED)
         return name in {"id", *self._own} or not self._own >= {"name", "ip_address"}
+
+    def _has_other_meaning(self, name: str, header: str) -> bool:
+        """Return whether a column has only values of another kind, such as a monitor's codes or a switch's ports."""
+        values = self._table.samples[header]
+        if not values or self.is_export:
+            return False
+        if name == "status":  # 0 means "enabled" in Zabbix, and "down" in LibreNMS.
+            return all(isinstance(value, bool) or re.fullmatch(r"\s*-?[\d.]+\s*", str(value)) for value in values)
+        return name == "port" and not self.clears_values and all(str(value)[0].isalpha() for value in values)
 
     def _choose(self, name: str, headers: list[str]) -> None:
         filled = [header for header in headers if self._table.samples[header]] or headers
@@ -248,17 +281,37 @@ class ColumnMapping:
         headers = [
             header
             for header in unused
-            if _MAYBE_ADDRESS.search(normalized(header)) and not _OTHER_ADDRESS.search(normalized(header))
-            if not _SECOND_ADDRESS.search(normalized(header)) and has_addresses(self._table.samples[header])
+            if _MAYBE_ADDRESS.search(normalized(header)) and is_own_address(header)
+            if has_addresses(self._table.samples[header])
         ] or [header for header in unused if self._has_hosts(header) and not self._is_graphml]
         if headers:
             self.guessed.add("ip_address")
             self._choose("ip_address", headers)
         elif self._table.layout is Layout.KEYED and any(map(self._has_hosts, self.candidates.get("name", ()))):
             self.headers["ip_address"] = self.headers.pop("name")  # The key is the name, as in Nornir's inventory.
+        elif "name" not in self.chosen and has_addresses(self._table.samples.get(self.headers.get("name", ""), [])):
+            self._prefer_other_name()
+
+    def _prefer_other_name(self) -> None:
+        """Take the name from another header if `hostname` has IP addresses, as it does next to LibreNMS's `sysName`."""
+        header = self.headers["name"]
+        others = [
+            other
+            for other in self._list_unused()
+            if find_column("nodes", other) == "name" and normalized(other) not in COMMON_VALUES
+            if self._table.samples[other] and not has_addresses(self._table.samples[other])
+        ]
+        if others and self._has_hosts(header):
+            self.headers |= {"name": others[0], "ip_address": header}
+            self.guessed.add("ip_address")
 
     def _has_hosts(self, header: str) -> bool:
         return normalized(header) in _HOST_HEADERS and has_addresses(self._table.samples[header], is_host)
+
+    def is_address_as_name(self, name: str) -> bool:
+        """Return whether a node's name is also its address. Under a header such as `Name`, a dot proves nothing."""
+        is_host_header = normalized(self.headers.get("name", "")) in (*_HOST_HEADERS, "fqdn", "dnsname")
+        return is_host(name) if is_host_header else bool(parse_address(name))
 
     def _add_fallbacks(self) -> None:
         unused = self._list_unused()
@@ -266,6 +319,7 @@ class ColumnMapping:
             self.fallbacks["name"] = [header for header in unused if normalized(header) == "label"]
         has_own_address = self._is_ours and "ip_address" in self._own and not self._is_inventory()
         if "ip_address" not in {*self.chosen, *self._disabled} and not has_own_address:
+            self.may_use_id_as_address = True
             matches = [(match, header) for header in unused if (match := recognize_header("nodes", header))]
             headers = [header for (name, _), header in sorted(matches) if name == "ip_address"]
             # The id of a NetJSON node is usually its main address.
@@ -298,15 +352,63 @@ class ColumnMapping:
         headers = {name: header for name, header in self.headers.items() if name in names and name not in self.chosen}
         return {"bidirectional" if name == "direction" else name: header for name, header in headers.items()}
 
-    def find_unused_address(self) -> str | None:
-        """Return an ignored header with IP addresses, if the table has no column for the address."""
-        if self._table.kind != "nodes" or "ip_address" in {*self.headers, *self._disabled}:
+    def find_unused_name(self) -> str | None:
+        """Return an ignored header, or that of the ids, which gives each row a name of its own."""
+        samples = self._table.samples
+        if "name" in {*self.chosen, *self._disabled}:
             return None
-        for header in self._list_unused():
-            is_other = _OTHER_ADDRESS.search(normalized(header)) or _SECOND_ADDRESS.search(normalized(header))
-            if not is_other and has_addresses(self._table.samples[header]):
+        headers = [*self._list_unused(), *self.fallbacks["name"], *filter(None, [self.headers.get("id")])]
+        row_count = max(map(len, samples.values()), default=0)
+        for header in sorted(headers, key=lambda header: find_column("nodes", header) != "name"):
+            values = samples[header]
+            is_generated = any(GENERATED_ID.fullmatch(str(value)) for value in values)
+            if self._may_be_name(header) and len(values) == row_count and _has_names(values) and not is_generated:
                 return header
         return None
+
+    def _may_be_name(self, header: str) -> bool:
+        word = normalized(header)
+        if recognize_header("nodes", header):
+            return find_column("nodes", header) in ("name", "id") and word not in ROLES
+        if _PART.fullmatch(word) or (_ATTRIBUTE.fullmatch(word) and word not in ("asset", "assetid")):
+            return False
+        # A table usually starts with what its rows describe, as in `Camera` or `Tower ID`.
+        is_first = self._table.is_grid and header == next(iter(self._table.samples))
+        return bool(_MAYBE_NAME.fullmatch(word)) or (is_first and ("name" not in self.headers or word.endswith("id")))
+
+    def advise_address(self) -> Remedy | None:
+        """Return the remedy for missing addresses, if the table has none, but an ignored column seems to."""
+        samples = self._table.samples
+        if self._table.kind != "nodes" or "ip_address" in self._disabled:
+            return None
+        if any(map(choose_address, samples.get(self.headers.get("ip_address", ""), ()))):
+            return None
+        headers = [header for header in self._list_unused() if self._may_have_addresses(header)]
+        if not headers:
+            return None
+        use_names = choose_column("ip_address") if self._table.is_graph else LENIENT
+        otherwise = f"{use_names} uses the names instead"
+        readable = [header for header in headers if any(is_host(choose_address(value)) for value in samples[header])]
+        if not readable:
+            return Remedy(f"{quoted(headers[0])} has addresses among other text; give them a column; {otherwise}")
+        own = [header for header in readable if _may_be_own_address(header)]
+        options = [choose_column("ip_address", header) for header in (own or readable)[:_MAX_LISTED]]
+        text = f"{' or '.join(map(show_option, options))} supplies one, and {otherwise}"
+        if own:
+            return Remedy(text, (options[0],))
+        # A gateway that differs in each row may be what the rows describe, so neither choice is safe to advise.
+        is_unclear = any(len(samples[header]) > 1 and _has_names(samples[header]) for header in readable)
+        return Remedy(text, () if is_unclear else (use_names,))
+
+    def _may_have_addresses(self, header: str) -> bool:
+        word = normalized(header)
+        values = [value for value in self._table.samples[header] if isinstance(value, list) or choose_address(value)]
+        if _NO_ADDRESS.search(word) or not values:
+            return False
+        count = sum(map(mentions_address, values))
+        if _MAYBE_ADDRESS.search(word) and "mail" not in word:
+            return count > 0 or has_addresses(values, is_host)
+        return 2 * count >= len(values)
 
     def list_problems(self) -> list[Problem]:
         """Return the ignored columns that have values, and that were probably meant as columns of the library."""
@@ -317,6 +419,8 @@ class ColumnMapping:
             column = column_of(self._table.kind, header)
             name = column.name if column else self._misspelled.get(header)
             if name is None or name in {*self.chosen, *self._disabled} or not self._table.samples[header]:
+                continue
+            if self._has_other_meaning(name, header):
                 continue
             read = choose_column(name, header)
             ignore = choose_column(name, self.headers.get(name, ""))
@@ -356,6 +460,23 @@ class ColumnMapping:
             if remedy and "ip_address" not in self.headers and (is_nested or self._table.layout is Layout.INVENTORY):
                 warnings[-1] += f"; to read nested values, {CONVERT}"
         return warnings
+
+
+def is_own_address(header: str) -> bool:
+    """Return whether the addresses under a header are those of the rows, and not of a gateway, a range or the like."""
+    return not any(pattern.search(normalized(header)) for pattern in (_OTHER_ADDRESS, _SECOND_ADDRESS, _NO_ADDRESS))
+
+
+def _may_be_own_address(header: str) -> bool:
+    """Return whether a header such as `ip_or_subnet`, `IP/Mask` or `Network Address` may have the rows' addresses."""
+    parts = re.split(r"[/(&+]|[ _](?:or|and)[ _]", header.lower())
+    return any(is_own_address(part.replace("network", "")) for part in parts if part)
+
+
+def _is_familiar(kind: Kind, header: str) -> bool:
+    """Return whether a header is a word with a known meaning, and therefore no misspelling."""
+    word = normalized(header)
+    return bool(recognize_header(kind, header) or _ATTRIBUTE.fullmatch(word) or _OTHER_WORD.fullmatch(word))
 
 
 def _has_flags(values: list[object]) -> bool:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable
 from decimal import Decimal
 from difflib import SequenceMatcher
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 from typing import Any, NamedTuple, cast
 
 import sqlalchemy as sa
@@ -18,7 +18,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.base import as_status
 from mesh_storage.models.inspection import LABELS, LIBRARY_OBJECTS
-from mesh_storage.topology.records import Kind, is_blank
+from mesh_storage.topology.records import ENDS, Kind, is_blank
 
 SINGULAR = {"meshes": "mesh", "nodes": "node", "routes": "route"}
 DIRECTIONS = {"undirected": True, "mutual": True, "bidirectional": True, "directed": False}
@@ -294,8 +294,22 @@ def find_misspelled(kind: Kind, header: str, present: Iterable[str]) -> str | No
     return None
 
 
+def is_network(value: Any) -> bool:
+    """Return whether a value such as `10.0.0.0/8` names a network, and not one of its hosts."""
+    if "/" not in str(value):
+        return False
+    try:
+        interface = ip_interface(str(value).strip())
+    except ValueError:
+        return False
+    # A point-to-point link, such as a /31, gives its first address to a host.
+    return interface.ip == interface.network.network_address and interface.network.num_addresses > len(ENDS)
+
+
 def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
-    """Return the IP address in a value that may have a prefix length, or None."""
+    """Return the IP address of a host in a value that may have a prefix length, or None."""
+    if is_network(value):
+        return None
     try:
         return ip_address(_PREFIX_LENGTH.sub("", str(value).strip()))
     except ValueError:
@@ -305,7 +319,7 @@ def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
 def choose_address(cell: Any) -> Any:
     """Return a cell's address without its prefix length. From a list, choose the first that is not link-local."""
     if isinstance(cell, list):
-        items = cast("list[object]", cell)
+        items = sorted(cast("list[object]", cell), key=is_network)
         usable = (item for item in items if not ((address := parse_address(item)) and address.is_link_local))
         return choose_address(next((item for item in usable if isinstance(item, str)), None))
     if is_blank(cell) or str(cell).lower() in _PLACEHOLDERS:
@@ -324,6 +338,13 @@ def drop_prefix_length(cell: Any) -> Any:
 def is_host(value: Any) -> bool:
     """Return whether a value is an IP address or a DNS name with a domain."""
     return bool(parse_address(value) or _DNS_NAME.fullmatch(str(value)))
+
+
+def mentions_address(value: Any) -> bool:
+    """Return whether a host's address is anywhere in a value, such as a URL or a nested object."""
+    words = re.findall(r"\d+(?:\.\d+){3,}(?:/\d+)?|[\da-fA-F]*:[\da-fA-F:]+(?:/\d+)?", str(value))
+    # A mask is in the reserved range, and a network without a prefix length usually ends with a zero.
+    return any(address.packed[-1] and not address.is_reserved for address in filter(None, map(parse_address, words)))
 
 
 def has_addresses(cells: list[Any], is_address: Callable[[Any], object] = parse_address) -> bool:

@@ -204,6 +204,7 @@ def run_or_explain[T](run: Callable[[Options], T], try_options: Callable[[Option
         refusal = error.with_traceback(None)  # The traceback keeps the rows in memory.
     problems: list[Problem] = []
     remaining = refusal.problems
+    unsolved: list[Problem] = []
     tried: set[str] = set()
     suggested = options
     for _ in range(_MAX_TRIALS):
@@ -214,10 +215,13 @@ def run_or_explain[T](run: Callable[[Options], T], try_options: Callable[[Option
         if not step:
             break
         problems += in_header if header_options else remaining
+        if LENIENT in step:  # It also hides the problems for which it would store a wrong value, or drop a row.
+            unsolved = [problem for problem in remaining if LENIENT not in problem.options]
         tried.update(step)
         for option in step:
             suggested = _apply_option(suggested, option)
         remaining = _list_problems(try_options, suggested)
+    remaining += unsolved
     lines = _describe_options(options, suggested, is_sufficient=not remaining)
     error_to_raise = build_refusal(RefusalError(refusal.source, problems + remaining, refusal.warnings), *lines)
     error_to_raise.options = () if remaining else _list_arguments(options, suggested)

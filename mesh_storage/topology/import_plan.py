@@ -32,6 +32,7 @@ from mesh_storage.topology.records import (
     Kind,
     Problem,
     Record,
+    Remedy,
     RowChange,
     Values,
     choose_column,
@@ -93,7 +94,7 @@ class ImportPlan:
     def __init__(self, uow: UnitOfWork, collector: Collector, mesh: str | None) -> None:
         topology = collector.topology
         self._create_nodes = collector.options.creates_nodes
-        self._unused_address = collector.unused_address
+        self._address_remedy = collector.address_remedy
         self._rejected_nodes = {*collector.rejected_nodes}
         self.changes = {kind: Changes() for kind in KINDS}
         self.problems: list[Problem] = []
@@ -182,7 +183,8 @@ class ImportPlan:
     def _plan_nodes(self) -> None:
         topology = self._topology
         seen = dict[str, Record]()
-        names = [node.values["name"] for node in topology.nodes if node.is_lenient and "ip_address" not in node.values]
+        unaddressed = (node for node in topology.nodes if "ip_address" not in node.values)
+        names = [node.values["name"] for node in unaddressed if node.is_lenient or topology.address_defaults_to_name]
         self._notes[f"the file has no address for {count_rows(len(names), 'nodes')}: {{}}; {_NAME_AS_ADDRESS}"] = names
         for record in topology.nodes:
             values = {name: value for name, value in record.values.items() if name != "mesh"}
@@ -202,8 +204,11 @@ class ImportPlan:
                     self._notes[_IN_A_MESH].append(name)
                 elif mesh is _ANY_MESH and len(self._nodes[name]) > 1:
                     self._notes[_ALSO_IN_A_MESH].append(name)
-            elif "ip_address" not in values and not (record.is_lenient or topology.address_defaults_to_name):
-                self._report_missing_address(record)
+            elif "ip_address" not in values and not self._may_use_name_as_address(record):
+                remedy = self._address_remedy or Remedy(NO_ADDRESS, (LENIENT,))
+                self._problem(
+                    record, "ip_address", f"a value is required for a new node; {remedy.text}", *remedy.options
+                )
                 self._rejected_nodes.add(name)
             else:
                 if self._nodes.get(name):
@@ -324,13 +329,10 @@ class ImportPlan:
                 self._report_kept_value(record, name, stored)
         return values
 
-    def _report_missing_address(self, record: Record) -> None:
-        problem = "a value is required for a new node"
-        if self._unused_address:
-            option = choose_column("ip_address", self._unused_address)
-            self._problem(record, "ip_address", f"{problem}; {show_option(option)} supplies one", option, LENIENT)
-        else:
-            self._problem(record, "ip_address", f"{problem}; {NO_ADDRESS}", LENIENT)
+    def _may_use_name_as_address(self, record: Record) -> bool:
+        if record.is_lenient or self._topology.address_defaults_to_name:
+            return True
+        return record.has_address_as_name and not self._address_remedy
 
     def _report_kept_value(self, record: Record, name: str, stored: Values) -> None:
         headers = record.guessed_headers or {}

@@ -5,6 +5,7 @@ docs/importing.md lists the limits.
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -28,6 +29,8 @@ Report: TypeAlias = Callable[[str, int, int], None]
 """A progress callback, which receives the name of the step, the number of finished rows and the total number."""
 EMPTY = object()
 """Stands for an empty cell."""
+GENERATED_ID = re.compile(r"n?\d+(::n\d+)*")
+"""Matches the ids of networkx, igraph and yEd."""
 SAMPLE_SIZE = 200
 """The number of values by which a column is recognized."""
 
@@ -61,6 +64,8 @@ class Record:
     """Another reading of the node's `name` or `ip_address`, which applies if the node is stored that way."""
     guessed_headers: dict[str, str] | None = None
     """The headers to pass as `columns` to confirm the guesses, by column name."""
+    has_address_as_name: bool = False
+    """Whether the node's name is an IP address or a DNS name, which a new node gets if it has no other address."""
 
 
 @dataclass
@@ -111,6 +116,13 @@ class Problem:
     """The command's options that may solve the problem, the best one first."""
 
 
+class Remedy(NamedTuple):
+    """The end of a problem's message, and the options to advise."""
+
+    text: str
+    options: tuple[str, ...] = ()
+
+
 def choose_column(name: str, header: str = "") -> str:
     """Return the option that reads a column from a header, or that ignores the column."""
     return f"--column {name}={header}"
@@ -130,7 +142,7 @@ class InvalidFileError(InvalidInputError):
     problems: Sequence[Problem] = ()
     """All problems."""
     options: Sequence[str] = ()
-    """The arguments with which the command imports the file. They are empty if the file must be corrected."""
+    """The arguments with which the command imports the file. They are empty if none stores what the file means."""
 
 
 class RefusalError(Exception):
@@ -218,6 +230,8 @@ class Table:
     """Whether the rows are under a JSON key such as `results`, which does not identify their kind."""
     is_grid: bool = False
     """Whether the rows are the lines of a CSV file or a sheet."""
+    is_graph: bool = False
+    """Whether the rows are part of a GraphML or node-link file, whose links refer to ids."""
     has_broken_cells: bool = False
     quoted_rows: frozenset[str] = frozenset()
     """The locations of the rows whose leading `#` is in quotes, and therefore starts no comment."""

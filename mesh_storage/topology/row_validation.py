@@ -15,21 +15,29 @@ from mesh_storage.topology.columns import COLUMNS, count_rows, list_examples, qu
 from mesh_storage.topology.records import (
     ALL_SKIPPED,
     ENDS,
+    GENERATED_ID,
     KINDS,
     LENIENT,
     Layout,
     Options,
     Problem,
     Record,
+    Remedy,
     Table,
     Topology,
+    choose_column,
+    show_option,
     unreadable,
 )
 from mesh_storage.topology.row_conversion import Findings, Flaw, RowConverter
 
 NodesById = dict[str, Record | None]
 """None marks an id that several nodes have."""
-_AMBIGUOUS_END = "attached {rows} to the first of several nodes with the same name; use ids to choose another"
+_AMBIGUOUS_END = Flaw(
+    "several nodes are called {value}; refer to one by its id; --lenient links to the first",
+    "attached {rows} to the first of several nodes with the same name; use ids to choose another",
+    options=(),
+)
 _UNDECLARED = Flaw(
     "there is no node {value}; declare it; --lenient skips the route", "skipped {rows} to undeclared nodes"
 )
@@ -37,6 +45,7 @@ _LOOP = Flaw("the route leads from {value} to itself; --lenient skips it", "skip
 _CONFLICT = Flaw(
     "an earlier file or sheet gives {value} another value; --lenient stores only one",
     "chose one of two values for {rows} that an earlier file or sheet lists",
+    options=(),
 )
 
 NodeKey = tuple[Any, str]
@@ -55,8 +64,11 @@ class Collector:
         self.rejected_nodes: set[str] = set()
         """The names of the invalid nodes, whose routes need no further error."""
         self.options = options or Options()
-        self.unused_address: str | None = None
-        """An ignored header that may supply the missing addresses."""
+        self.address_remedy: Remedy | None = None
+        """The remedy for missing addresses, if an ignored column may supply them."""
+        self._name_options: list[str | None] = []
+        """For each table of nodes, the option that gives its rows unique names, if there is one."""
+        self._has_only_graphs = True
         self._repeated_names: set[str] = set()
         self._mappings: list[ColumnMapping] = []
         self._headers: dict[str, None] = {}
@@ -70,7 +82,7 @@ class Collector:
         place = "" if source == self.topology.source else f" of {source}"
         self.problems += [replace(problem, location=problem.location + place) for problem in mapping.list_problems()]
         self._mappings.append(mapping)
-        self.unused_address = self.unused_address or mapping.find_unused_address()
+        self.address_remedy = self.address_remedy or mapping.advise_address()
         self._headers |= dict.fromkeys(table.samples)
         self.topology.warnings += mapping.list_warnings()
         if description := mapping.describe():
@@ -80,10 +92,24 @@ class Collector:
             self._links.append((source, table.layout, records))
         elif table.kind == "nodes":
             self._add_nodes(records)
+            self._name_options.append(self._find_name_option(source, table, mapping))
+            self._has_only_graphs &= table.is_graph
             if table.layout is Layout.GRAPHML and source == self.topology.source:
                 self.topology.address_defaults_to_name = mapping.is_lenient
         else:
             self.topology.meshes += records
+
+    def _find_name_option(self, source: str, table: Table, mapping: ColumnMapping) -> str | None:
+        if header := mapping.find_unused_name():
+            return choose_column("name", header)
+        has_own_ids = table.layout in (Layout.GRAPHML, Layout.KEYED) and "id" not in mapping.headers
+        if (
+            has_own_ids
+            and "name" not in mapping.chosen
+            and not any(map(GENERATED_ID.fullmatch, self._ids.get(source, ())))
+        ):
+            return choose_column("name")  # These ids have no header, and stand in for a missing name.
+        return None
 
     def _convert_rows(self, source: str, place: str, table: Table, mapping: ColumnMapping) -> list[Record]:
         converter = RowConverter(table, mapping, self._findings, place)
@@ -136,9 +162,12 @@ class Collector:
     def finish(self) -> None:
         """Make the names unique and resolve the ends of the links, after all tables have been added."""
         self._check_options_were_used()
+        has_addresses = self.address_remedy or any("ip_address" in node.values for node in self.topology.nodes)
+        if self.topology.nodes and self._has_only_graphs and not has_addresses:
+            self.topology.address_defaults_to_name = True
         if not self.options.is_lenient:
             self._reject_repeated_names()
-        elif renamed := _add_suffixes(self.topology.nodes):
+        if renamed := _add_suffixes(self.topology.nodes):
             self.topology.warnings.append(
                 f"added a suffix to {count_rows(len(renamed), 'nodes')} whose name was taken: {list_examples(renamed)}"
             )
@@ -155,14 +184,32 @@ class Collector:
             self.problems.append(ALL_SKIPPED)
 
     def _reject_repeated_names(self) -> None:
-        unique: dict[tuple[str | None, str], Record] = {}
+        """Reject the nodes whose name is taken, unless they have their own ids in a graph without addresses."""
+        with_own_id: set[int] = set()
+        if self.topology.address_defaults_to_name:
+            with_own_id = {id(node) for ids in self._ids.values() for node in ids.values()}
+        first_nodes: dict[NodeKey, Record] = {}
+        accepted: list[Record] = []
         for node in self.topology.nodes:
             name = node.values["name"]
-            if (first := unique.setdefault((node.values.get("mesh"), name), node)) is not node:
-                message = f"{quoted(name)} is already listed in {first.location}; --lenient adds a suffix such as (2)"
-                self.problems.append(Problem(node.location, "name", message, (LENIENT,)))
+            first = first_nodes.setdefault((node.values.get("mesh"), name), node)
+            if first is node or {id(first), id(node)} <= with_own_id:
+                accepted.append(node)
+            else:
+                remedy = self._advise_name(first, node)
+                message = f"{quoted(name)} is already listed in {first.location}; {remedy.text}"
+                self.problems.append(Problem(node.location, "name", message, remedy.options))
                 self._repeated_names.add(name)
-        self.topology.nodes = [*unique.values()]
+        self.topology.nodes = accepted
+
+    def _advise_name(self, first: Record, node: Record) -> Remedy:
+        suffix = "--lenient adds a suffix such as (2)"
+        # An option applies to all tables, so it must suit each of them.
+        if len({*self._name_options}) == 1 and (option := self._name_options[0]):
+            return Remedy(f"{show_option(option)} gives each node its own name, and {suffix}", (option,))
+        if (node.id or node.values.get("ip_address")) and (node.id, node.values) == (first.id, first.values):
+            return Remedy(f"remove the repeated row; {suffix}")
+        return Remedy(suffix, (LENIENT,))
 
     def _check_options_were_used(self) -> None:
         for flag, wanted, used in (
@@ -181,9 +228,9 @@ class Collector:
         ends = {record.values[end] for record in records for end in ENDS}
         if len(ends & names) > len(ends & ids.keys()):  # The links use names, so an equal id is a coincidence.
             ids = {node_id: node for node_id, node in ids.items() if node_id not in names}
-        repeated = {node.repeated_name for node in self.topology.nodes} - ids.keys()
+        repeated = {*self._repeated_names, *(node.repeated_name for node in self.topology.nodes)} - ids.keys()
         for record in records:
-            is_ambiguous = any(record.values[end] in repeated for end in ENDS)
+            ambiguous = {end: record.values[end] for end in ENDS if record.values[end] in repeated}
             unknown = [end for end in ENDS if record.values[end] not in ids and record.values[end] not in names]
             if unknown and is_graph:
                 if (name := record.values[unknown[0]]) not in self.rejected_nodes:
@@ -192,8 +239,9 @@ class Collector:
                 continue
             elif not _is_loop(record.values):
                 self.topology.routes.append(record)
-                if is_ambiguous:
-                    self._findings.add_warning("routes", record.location, _AMBIGUOUS_END)
+                if ambiguous:
+                    end, name = ambiguous.popitem()
+                    self._findings.add_flaw("routes", record.location, end, _AMBIGUOUS_END, quoted(name))
             elif record.values["source"] not in self._repeated_names:
                 self._findings.add_flaw("routes", record.location, "target", _LOOP, quoted(record.values["source"]))
 

@@ -83,11 +83,9 @@ ADDRESS = '<data key="ip_address">10.0.0.2</data>'
         ("name,ip_address,prot\na,10.0.0.2,9000", "--column port=prot"),
         ("name,IP Adress\na,10.0.0.2", "--column 'ip_address=IP Adress'"),
         ("nmae,ip_address\na,10.0.0.2", "--column name=nmae"),
-        ("name,ip_address,prot\na,10.0.0.2,tcp", "--column port="),
+        ("name,ip_address,prot\na,10.0.0.2,22/tcp", "--column port="),
         ("name,ip_address,prot\na,,1\na,10.0.0.3,2", "--column port=prot --lenient"),
         ("name,ip_address,labels\na,10.0.0.2,site=ams", "--column labels="),
-        ("name,ip_address\n# a,10.0.0.2", "--lenient"),
-        ("name,ip_address\na,10.0.0.300", "--lenient"),
         ("name,ip_address,source,target\na,10.0.0.2,x,y", "--column name=name"),
         ("Name,IP\ngw,10.9.9.9", "--column ip_address=IP"),
         ("Wing,Host,IP\neast,gw,10.9.9.9", "--column name=Host"),
@@ -99,22 +97,28 @@ ADDRESS = '<data key="ip_address">10.0.0.2</data>'
         ("name,Gateway\na,10.0.0.2", "--lenient"),
         ("Hostname,Site\na,ams", "--lenient"),
         ("Hostname,IP\n,10.0.0.2", "--lenient"),
-        ("Hostname,IP,Status\na,10.0.0.2,0", "--lenient"),
-        ("Hostname,IP\na,10.0.0.2\nb,offline", "--lenient"),
-        ("Id,IP\nroof,10.0.0.2", "--column name=id"),
-        ("From,To,Csot\ngw,a,0.4\ngw,gw,1", "--column cost=Csot --create-nodes --lenient"),
+        ("Hostname,IP,Status\na,10.0.0.2,-", "--column status="),
+        ("Hostname,IP,Status\na,10.0.0.2,up\nb,10.0.0.3,?", "--lenient"),
+        ("AP Name,IP\na,10.0.0.2", "--column 'name=AP Name'"),
+        ("ip,username,password\n10.0.0.2,admin,hunter2", "--lenient"),
+        ("name,ip_or_subnet\na,10.0.0.2\nb,DHCP", "--column ip_address=ip_or_subnet --lenient"),
+        ("name,IP/Mask\na,10.0.0.2/24", "--column ip_address=IP/Mask"),
+        ("id,name,ip\nt1,Tower,10.0.0.2\nt2,Tower,10.0.0.3", "--column name=id"),
+        ("Tower ID,name,ip\nt1,Tower,10.0.0.2\nt2,Tower,10.0.0.3", "--column 'name=Tower ID'"),
+        ("id,name,ip\n1,Tower,10.0.0.2\n2,Tower,10.0.0.3", "--lenient"),
+        ("Id,IP\nroof,10.0.0.2", "--column name=Id"),
+        ("From,To,Csot\ngw,a,4\ngw,gw,1", "--column cost=Csot --create-nodes --lenient"),
         (GRAPH | {"links": [LINK | {"target": "c"}]}, "--lenient"),
-        (GRAPH | {"links": [LINK | {"cost": 0.4}]}, "--lenient"),
+        (GRAPH | {"links": [LINK | {"cost": 0.4}]}, "--column cost="),
         (GRAPH | {"links": [LINK | {"target": "a"}]}, "--lenient"),
-        (GRAPH | {"ruotes": [LINK]}, "--lenient"),
-        (GRAPH | {"printers": [{"name": "c", "ip": "10.0.0.4"}]}, "--lenient"),
-        (GRAPH | {"switches": ["c"]}, "--lenient"),
         (
             [{"name": "a", "ip_address": "a", "port": 1}, {"name": "b", "ip_address": "b", "prot": 2}],
             "--column port=port",
         ),
-        ('{"nodes": [{"name": "a", "ip_address": "a"}], "nodes": [{"name": "b", "ip_address": "b"}]}', "--lenient"),
-        (NODE.format(""), "--lenient"),
+        (NODE.format('<data key="loopback">10.0.0.2</data>'), "--column ip_address=loopback"),
+        (NODE.format('<data key="host">a.example.com</data>'), "--column ip_address=host"),
+        (NODE.format('<data key="gateway">10.0.0.2</data>'), "--column ip_address="),
+        ({"nodes": [{"id": 0, "title": "a"}], "links": []}, "--column name=title"),
         (NODE.format(ADDRESS + '<data key="Port">1</data>'), "--column port=Port"),
     ],
 )
@@ -129,6 +133,32 @@ def test_refusal_names_the_options_that_import_the_file(pipe, mesh_storage, cont
     assert topology.export_text(mesh_storage, format="json").text == before
     assert pipe(text, *flags, *shlex.split(options))[0] == Exit.OK
     assert topology.export_text(mesh_storage, format="json").text != before
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "name,ip_address\n# a,10.0.0.2",
+        "name,ip_address\na,10.0.0.300",
+        "Hostname,IP\na,10.0.0.300\nb,",
+        "Hostname,IP\na,10.0.0.2\nb,offline\nc,cloud",
+        "Hostname,IP\na,10.0.0.2\na,10.0.0.2",
+        "name,Gateway IP\na,10.0.0.2\nb,10.0.1.2",
+        GRAPH | {"ruotes": [LINK]},
+        GRAPH | {"printers": [{"name": "c", "ip": "10.0.0.4"}]},
+        GRAPH | {"wireless": [{"ap_name": "c", "ip": "10.0.0.4"}]},
+        GRAPH | {"switches": ["c"]},
+        '{"nodes": [{"name": "a", "ip_address": "a"}], "nodes": [{"name": "b", "ip_address": "b"}]}',
+        {"nodes": [{"name": "a"}, {"name": "a"}, {"name": "b"}], "links": [LINK]},
+        {"nodes": [{"id": "a", "interfaces": [{"address": "10.0.0.2"}]}], "links": []},
+    ],
+)
+def test_refusal_advises_no_option_that_would_store_a_wrong_value_or_drop_a_row(pipe, mesh_storage, content):
+    text = content if isinstance(content, str) else json.dumps(content)
+    flags = ["--json", "--format", "json" if text[0] == "{" else "csv"]
+    status, answer, _ = pipe(text, *flags)
+    assert (status, [*answer["options"]], mesh_storage.nodes.count()) == (Exit.FAILED, [], 0)
+    assert pipe(text, *flags, "--lenient")[0] == Exit.OK
 
 
 @pytest.mark.usefixtures("mesh_storage")

@@ -94,7 +94,8 @@ def yed_line(source, target):
     ],
 )
 def test_import_finds_names_and_addresses(load, mesh_storage, content, expected):
-    needs_leniency = any(name.startswith(address) for name, address in expected.items())
+    is_ordinary = str(content).startswith(("<graphml", "Host\n"))
+    needs_leniency = not is_ordinary and any(name.startswith(address) for name, address in expected.items())
     if needs_leniency:
         with pytest.raises(topology.InvalidFileError, match="--lenient"):
             load(content)
@@ -340,9 +341,9 @@ def test_commented_row_of_an_export_is_refused(load, mesh_storage):
 def test_nested_list_of_nodes_is_not_dropped(tmp_path, key):
     first, second = ([{"name": name, "ip_address": "10.0.0.1"}] for name in "ab")
     (path := tmp_path / "nodes.json").write_text(json.dumps({"hosts": first, key: {"hosts": second}}))
-    with pytest.raises(topology.InvalidFileError) as raised:
+    with pytest.raises(topology.InvalidFileError, match="--lenient") as raised:
         topology.read_file(path)
-    assert raised.value.options == ("--lenient",)
+    assert raised.value.options == ()
 
 
 @pytest.mark.parametrize(

@@ -205,15 +205,9 @@ def test_nested_ends_use_the_ids_of_another_file(tmp_path):
 @pytest.mark.parametrize(
     ("content", "options"),
     [
-        ([{"name": "a", "ip_address": "a", "mesh": " office "}], {}),
-        ({"meshes": [{"name": " office "}]}, {}),
-        ([{"name": " office ", "ip_address": "a"}], {}),
-        ([{"source": "gw", "target": " office "}], {"create_nodes": True}),
+        ("name,ip_address,mesh\na,a,' office ", {}),
+        ("source,target\ngw,' office ", {"create_nodes": True}),
         ("name,ip_address\na,a", {"mesh": " office "}),
-        (
-            '<graphml><graph><node id="a"><data key="mesh"> office </data></node></graph></graphml>',
-            {"suffix": "xml", "strict": False},
-        ),
     ],
 )
 def test_padded_name_causes_a_warning(load, content, options):

@@ -50,7 +50,7 @@ def read(directory: Path, data: bytes | str, name: str = "file.csv", **options) 
 
 @pytest.mark.parametrize("name", SAVED)
 def test_csv_variants_give_the_same_nodes(tmp_path: Path, name: str) -> None:
-    assert [each.values for each in read(tmp_path, SAVED[name]).nodes] == EXPECTED
+    assert [{"description": ""} | node.values for node in read(tmp_path, SAVED[name]).nodes] == EXPECTED
 
 
 @pytest.mark.parametrize("encoding", ["cp1250", "cp852", "iso-8859-2", "utf-16-le", "utf-16-be"])
@@ -95,7 +95,6 @@ def test_all_invalid_values_are_reported_with_line_and_column(tmp_path: Path) ->
         ("the header", "platfrom"),
         ("line 5", "name"),
         ("line 5", "port"),
-        ("line 7", "ip_address"),
         ("line 7", "port"),
         ("line 8", "port"),
         ("line 9", "5"),

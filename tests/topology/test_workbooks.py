@@ -93,5 +93,33 @@ def test_second_sheet_of_nodes_is_not_dropped(save):
     path = save([HEADER, ["a", "10.0.0.1"]], [["Hostname", "IP"], ["b", "10.0.0.2"]])
     with pytest.raises(topology.InvalidFileError, match=r"sheet 'part 1'.*: the sheet also lists nodes") as raised:
         topology.read_file(path)
-    assert raised.value.options == ("--lenient",)
+    assert raised.value.options == ()
     assert len(topology.read_file(path, strict=False).nodes) == 1
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [["AP Name", "IP Address"], ["ap", "10.0.0.2"]],
+        [["Drucker"], ["Gerät", "Adresse"], ["laser", "10.0.0.2/24"]],
+        [["ap", "10.0.0.2"]],
+        [["Hostname", "Site"], ["b", "ams"]],
+        [["AP Name", "MAC"], ["ap", "02:00:00:00:00:01"]],
+    ],
+)
+def test_sheet_of_devices_is_not_dropped_whatever_its_headers(save, rows):
+    with pytest.raises(topology.InvalidFileError, match=r"sheet 'part 1'.* import each with --sheet"):
+        topology.read_file(save([HEADER, ["a", "10.0.0.1"]], rows))
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [["VLAN", "Name", "Subnet", "Gateway", "DHCP Start"], [7, "guests", "10.7.0.0/24", "10.7.0.1", "10.7.0.9"]],
+        [["Hostname", "Warranty"], ["a", "2030"]],
+        [["Model", "Firmware"], ["S24", "16.9.3.1"]],
+        [["Name", "Phone"], ["Kim", "1234"]],
+    ],
+)
+def test_sheet_without_further_devices_needs_no_option(save, rows):
+    assert len(topology.read_file(save([HEADER, ["a", "10.0.0.1"]], rows)).nodes) == 1

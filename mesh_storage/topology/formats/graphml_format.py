@@ -73,7 +73,7 @@ def read(chunks: Iterable[bytes], file: Topology) -> Iterator[Table]:
     if graph.frame_count:
         file.warnings.append(f"group frames are not imported as nodes ({graph.frame_count:,})")
     for kind, rows in graph.rows.items():
-        yield Table(kind, sample_columns(rows), drain(rows), layout=Layout.GRAPHML)
+        yield Table(kind, sample_columns(rows), drain(rows), layout=Layout.GRAPHML, is_graph=True)
 
 
 class _GraphParser:

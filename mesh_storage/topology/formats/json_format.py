@@ -9,14 +9,14 @@ from decimal import Decimal
 from itertools import islice
 from typing import Any, cast
 
-from mesh_storage.topology.columns import COMMON_VALUES, list_examples, normalized, quoted
+from mesh_storage.topology.column_mapping import is_own_address
+from mesh_storage.topology.columns import COMMON_VALUES, list_examples, normalized, parse_address, quoted
 from mesh_storage.topology.grids import find_column, is_complete, parse_header
 from mesh_storage.topology.records import (
     CONVERT,
     CONVERT_TEXT,
     ENDS,
     KINDS,
-    LENIENT,
     MAX_JSON_COLUMNS,
     SAMPLE_SIZE,
     Kind,
@@ -86,7 +86,8 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
             raise unreadable(file.source, f"the items have more than {MAX_JSON_COLUMNS:,} different keys; remove some")
         kind = kinds[key]
         is_response = key.lower() not in {*_LISTS[kind]} - {*_RESULTS}
-        yield Table(kind, samples, drain(items), layout=layouts.get(kind, layout), is_response=is_response)
+        table_layout = layouts.get(kind, layout)
+        yield Table(kind, samples, drain(items), layout=table_layout, is_response=is_response, is_graph=is_graph)
 
 
 def _find_further_lists(document: dict[str, Any], keys: dict[Kind, str], options: Options) -> dict[str, Kind]:
@@ -105,12 +106,20 @@ def _list_losses(unused: dict[str, Any], repeated: dict[str, None], options: Opt
     known = {*_ROLES, *_LISTS["meshes"], *_LISTS["nodes"], *_LISTS["routes"]} - {*_RESULTS}
     for key, items in unused.items():
         is_list = bool(items) and (isinstance(items, list) or _has_objects(items))
-        headers = (parse_header(0, [*_unwrap({**item})], options) for item in _sample_items(items) if is_list)
+        has_rows = is_list and any(_is_row(key, _unwrap({**item}), options) for item in _sample_items(items))
         is_nested = any(normalized(name) in known and _has_objects(inner) for name, inner in _as_object(items).items())
-        if is_nested or (is_list and (normalized(key) in known or any(map(is_complete, filter(None, headers))))):
+        if is_nested or has_rows or (is_list and normalized(key) in known):
             remedy = "move its items into the list that is imported, as objects; --lenient ignores it"
             messages[key] = f"this list seems to describe the network, but is not imported; {remedy}"
-    return [Problem(f"key {quoted(key)}", "", message, (LENIENT,)) for key, message in messages.items()]
+    return [Problem(f"key {quoted(key)}", "", message) for key, message in messages.items()]
+
+
+def _is_row(key: str, item: dict[str, Any], options: Options) -> bool:
+    """Return whether an item of the list under `key` seems to be a node or a link."""
+    header = parse_header(0, [*item], options)
+    if header and is_complete(header):
+        return True
+    return any(is_own_address(f"{key} {name}") and parse_address(value) for name, value in item.items())
 
 
 def _sample_items(items: Any) -> Iterator[dict[str, Any]]:

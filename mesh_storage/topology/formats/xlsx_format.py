@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -14,7 +15,15 @@ from zipfile import ZipFile
 from mesh_storage._util.extras import describe_extra
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.topology import grids
-from mesh_storage.topology.columns import list_examples, quoted
+from mesh_storage.topology.column_mapping import is_own_address
+from mesh_storage.topology.columns import (
+    choose_address,
+    list_examples,
+    mentions_address,
+    normalized,
+    parse_address,
+    quoted,
+)
 from mesh_storage.topology.formats import csv_format
 from mesh_storage.topology.records import (
     EMPTY,
@@ -30,6 +39,9 @@ from mesh_storage.topology.records import (
 )
 
 _USUAL_TITLES = ("nodes", "devices", "hosts", "inventory", "links", "edges", "routes")
+_DEVICE = "host|device|node|server|switch|router|computer"
+_DEVICE_HEADER = re.compile(rf"({_DEVICE})(name)?|mac(address)?|serial(number|no)?|model")
+_NAME_HEADER = re.compile(rf"{_DEVICE}|({_DEVICE}|ap|accesspoint|firewall|printer|camera)?name")
 _UNCALCULATED = BrokenCell("the formula has no stored result")
 _STORED_EMPTY = object()
 """Stands for a cell that is in the file but has no value, because it has only a style or only a formula."""
@@ -66,18 +78,53 @@ def _list_losses(
 ) -> list[Problem]:
     """Return a problem for each sheet of nodes or routes that is not read, and for each unreadable header."""
     problems: list[Problem] = []
-    for title, header in headers.items():
-        location = f"sheet {quoted(title)}"
+    for title, header in chosen.items():
+        for position, cell in enumerate(dict(sheets[title])[header.line], 1):
+            if isinstance(cell, BrokenCell):
+                message = f"in the header, {cell.problem}; correct the cell; --lenient ignores the column"
+                problems.append(Problem(f"sheet {quoted(title)}", str(position), message, (LENIENT,)))
+    if len(chosen) == len(sheets):
+        return problems
+    known = {str(choose_address(cell)) for title in chosen for _, cells in sheets[title] for cell in cells}
+    for title, lines in sheets.items():
         if title in chosen:
-            for position, cell in enumerate(dict(sheets[title])[header.line], 1):
-                if isinstance(cell, BrokenCell):
-                    message = f"in the header, {cell.problem}; correct the cell; --lenient ignores the column"
-                    problems.append(Problem(location, str(position), message, (LENIENT,)))
-        elif grids.is_complete(header) and sheets[title][-1][0] > header.line:
+            continue
+        header = headers.get(title)
+        is_complete = header and grids.is_complete(header) and lines[-1][0] > header.line
+        if is_complete or _has_new_address(lines, known) or _has_new_name(lines, known):
             remedy = "give the sheets the same headers, or import each with --sheet; --lenient ignores this one"
-            message = f"the sheet also lists {header.kind}, but under other headers; {remedy}"
-            problems.append(Problem(location, "", message, (LENIENT,)))
+            message = f"the sheet also lists {header.kind if header else 'nodes'}, but under other headers; {remedy}"
+            problems.append(Problem(f"sheet {quoted(title)}", "", message))
     return problems
+
+
+def _has_new_address(lines: list[grids.Line], known: set[str]) -> bool:
+    """Return whether a sheet has the address of a device that is not in `known`, whatever its headers are."""
+    headers: dict[int, str] = {}
+    with_addresses: set[int] = set()
+    for _, cells in lines:
+        for position, cell in enumerate(cells):
+            if mentions_address(address := choose_address(cell)) and parse_address(address):
+                with_addresses.add(position)
+                if address not in known and is_own_address(headers.get(position, "")):
+                    return True
+            elif position not in with_addresses and isinstance(address, str) and not address[0].isdigit():
+                headers[position] = address
+    return False
+
+
+def _has_new_name(lines: list[grids.Line], known: set[str]) -> bool:
+    """Return whether a sheet names a device that is not in `known`."""
+    for number, (_, cells) in enumerate(lines[: grids.HEADER_LINES], 1):
+        words = [normalized(cell) if isinstance(cell, str) else "" for cell in cells]
+        # VLANs, sites and people have names too, so another header must be typical of devices.
+        if any(map(_DEVICE_HEADER.fullmatch, words)) and any(words[1:]):
+            position = next((position for position, word in enumerate(words) if _NAME_HEADER.fullmatch(word)), None)
+            if position is None:
+                return False
+            names = {choose_address(row[position]) for _, row in lines[number:] if position < len(row)}
+            return not known.issuperset(map(str, names - {None}))
+    return False
 
 
 def _find_header(lines: list[grids.Line], options: Options) -> grids.Header | None:
