@@ -353,7 +353,7 @@ class ColumnMapping:
         return {"bidirectional" if name == "direction" else name: header for name, header in headers.items()}
 
     def find_unused_name(self) -> str | None:
-        """Return an ignored header, or that of the ids, which gives each row a name of its own."""
+        """Return an ignored header, or that of the ids, which gives each row a unique name."""
         samples = self._table.samples
         if "name" in {*self.chosen, *self._disabled}:
             return None
@@ -402,7 +402,7 @@ class ColumnMapping:
 
     def _may_have_addresses(self, header: str) -> bool:
         word = normalized(header)
-        values = [value for value in self._table.samples[header] if isinstance(value, list) or choose_address(value)]
+        values = [value for value in self._table.samples[header] if choose_address(value) or mentions_address(value)]
         if _NO_ADDRESS.search(word) or not values:
             return False
         count = sum(map(mentions_address, values))
@@ -463,7 +463,7 @@ class ColumnMapping:
 
 
 def is_own_address(header: str) -> bool:
-    """Return whether the addresses under a header are those of the rows, and not of a gateway, a range or the like."""
+    """Return whether the addresses under a header belong to the rows, and not to a gateway or a range."""
     return not any(pattern.search(normalized(header)) for pattern in (_OTHER_ADDRESS, _SECOND_ADDRESS, _NO_ADDRESS))
 
 

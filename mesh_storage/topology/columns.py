@@ -102,6 +102,7 @@ _MAX_LENGTH_DIFFERENCE = 2
 
 _PLACEHOLDERS = frozenset({"-", "--", "\u2013", "\u2014", "?", "n/a", "na", "none", "null", "unknown", "dhcp", "tbd"})
 _PREFIX_LENGTH = re.compile(r"/[\d.]+$")
+_ADDRESS_WORDS = (re.compile(r"[\d.]{7,}(?:/\d+)?"), re.compile(r"[\da-fA-F:]{7,}(?:/\d+)?"))
 _DNS_NAME = re.compile(r"(?!(\d+\.){3}[^.]*$)([\w-]{1,63}\.){1,126}[^\W\d][\w-]*\.?")
 
 
@@ -342,7 +343,7 @@ def is_host(value: Any) -> bool:
 
 def mentions_address(value: Any) -> bool:
     """Return whether a host's address is anywhere in a value, such as a URL or a nested object."""
-    words = re.findall(r"\d+(?:\.\d+){3,}(?:/\d+)?|[\da-fA-F]*:[\da-fA-F:]+(?:/\d+)?", str(value))
+    words = [word.strip(".") for pattern in _ADDRESS_WORDS for word in pattern.findall(str(value))]
     # A mask is in the reserved range, and a network without a prefix length usually ends with a zero.
     return any(address.packed[-1] and not address.is_reserved for address in filter(None, map(parse_address, words)))
 

@@ -326,7 +326,8 @@ class ImportPlan:
         for name, guess in guesses.items():
             if name in values and values[name] == guess != stored[name]:
                 del values[name]
-                self._report_kept_value(record, name, stored)
+                if guess is not None:  # A null only says that the tool does not know the value.
+                    self._report_kept_value(record, name, stored)
         return values
 
     def _may_use_name_as_address(self, record: Record) -> bool:

@@ -169,6 +169,11 @@ def test_empty_cell_keeps_the_stored_value(load, mesh_storage, content):
     assert load(content).nodes == Counts(0, 0, 1)
 
 
+def test_null_of_another_tool_gives_a_new_row_no_default(load, mesh_storage):
+    load({"nodes": [{"id": "x", "platform": None}, {"id": "y"}], "links": [LINKS[0] | {"latency_ms": None}]})
+    assert (mesh_storage.nodes.get_by_name("x").platform, mesh_storage.routes.first().latency_ms) == (None, None)
+
+
 def test_explicit_null_and_our_own_headers_clear_a_value(load, mesh_storage):
     mesh_storage.nodes.add(Node(name="fw", ip_address="10.0.0.1", description="roof"))
     load("Name,Site,Platform\nfw,Lab,\\N")

@@ -78,8 +78,8 @@ def _list_losses(
 ) -> list[Problem]:
     """Return a problem for each sheet of nodes or routes that is not read, and for each unreadable header."""
     problems: list[Problem] = []
-    for title, header in chosen.items():
-        for position, cell in enumerate(dict(sheets[title])[header.line], 1):
+    for title in chosen:
+        for position, cell in enumerate(dict(sheets[title])[headers[title].line], 1):
             if isinstance(cell, BrokenCell):
                 message = f"in the header, {cell.problem}; correct the cell; --lenient ignores the column"
                 problems.append(Problem(f"sheet {quoted(title)}", str(position), message, (LENIENT,)))
@@ -104,7 +104,7 @@ def _has_new_address(lines: list[grids.Line], known: set[str]) -> bool:
     with_addresses: set[int] = set()
     for _, cells in lines:
         for position, cell in enumerate(cells):
-            if mentions_address(address := choose_address(cell)) and parse_address(address):
+            if parse_address(address := choose_address(cell)) and mentions_address(address):
                 with_addresses.add(position)
                 if address not in known and is_own_address(headers.get(position, "")):
                     return True
