@@ -20,12 +20,19 @@ import psycopg
 from psycopg.sql import SQL, Composed, Identifier
 from sqlalchemy import make_url
 
-from tools.test_matrix import WHERE, account, is_ready
+from tools.test_matrix import account, is_ready
 
 Address: TypeAlias = tuple[str, int]
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 60
+WHERE = (
+    "usr/lib/postgresql/*/bin",
+    "usr/pgsql-*/bin",
+    "opt/homebrew/opt/postgresql@*/bin",
+    "usr/local/opt/postgresql@*/bin",
+)
+"""The library's own search is not used, because the benchmarks also run this module with earlier releases."""
 PARAMETERS = {
     "listen_addresses": HOST,
     "unix_socket_directories": "",
@@ -269,7 +276,7 @@ def _list_installations() -> Iterator[Path]:
     if (pg_config := shutil.which("pg_config")) and (programs := _ask_pg_config(Path(pg_config), "--bindir")):
         yield programs
     for pattern in WHERE:
-        yield from sorted(Path("/").glob(pattern.format("*").lstrip("/")), reverse=True)
+        yield from sorted(Path("/").glob(pattern), reverse=True)
 
 
 def _has_citus(programs: Path) -> bool:

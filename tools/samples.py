@@ -2,7 +2,7 @@
 
 python -m tools.samples REVISION
 
-REVISION is a Git revision of this repository. Its code fills a database on the bundled PostgreSQL 16, whose dumps every
+REVISION is a Git revision of this repository. Its code fills a database on PostgreSQL 16, whose dumps every
 supported PostgreSQL version can load. The samples are written to tests/stored, in a directory named after the schema:
 
 - `database.dump`: the database, dumped with `pg_dump --format=custom`,
@@ -18,11 +18,10 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from contextlib import closing
 from pathlib import Path
 
-from mesh_storage._postgres.embedded.server import EmbeddedServer, programs
 from tools.archives import ROOT, extract_commit
+from tools.test_matrix import find, server
 
 STORED = ROOT / "tests" / "stored"
 VERSION = "16"
@@ -31,13 +30,13 @@ MOST_BYTES = 500_000
 
 def make(revision: str) -> Path:
     """Create the samples for a Git revision, and return their directory."""
-    with tempfile.TemporaryDirectory() as temporary, closing(EmbeddedServer.temporary(version=VERSION)) as server:
+    programs = find(VERSION)
+    assert programs is not None, "the development environment has the bundled server"
+    with tempfile.TemporaryDirectory() as temporary, server(programs) as url:
         release = Path(temporary, "release")
         made = Path(temporary, "made")
         made.mkdir()
         extract_commit(revision, release)
-        connect = server.connect_arguments
-        url = f"postgresql://{connect['user']}@/postgres?host={connect['host']}"
         environment = {
             "PATH": os.environ["PATH"],
             "PYTHONPATH": str(release),
@@ -47,7 +46,7 @@ def make(revision: str) -> Path:
         for command in (["-m", "mesh_storage", "upgrade"], [STORED / "contents.py", url, made]):
             subprocess.run([sys.executable, *command], cwd=temporary, env=environment, check=True)
         dump = ["--format=custom", "--compress=9", "--no-owner", f"--file={made / 'database.dump'}", url]
-        subprocess.run([programs(VERSION) / "pg_dump", *dump], check=True)
+        subprocess.run([programs / "pg_dump", *dump], check=True)
         manifest = json.loads((made / "backup" / "manifest.json").read_text())
         target = STORED / str(manifest["revision"])
         if target.exists():  # An earlier release has the same schema, and its sample must stay.

@@ -18,8 +18,6 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from mesh_storage.errors import ConfigurationError
-
 VERSIONS = ("15", "16", "17", "18", "19")
 _NEWEST_BUNDLED = 18
 # The server does not need to survive a crash (PostgreSQL manual, "Non-Durable Settings"). It allows enough connections
@@ -31,30 +29,23 @@ PARAMETERS = (
     "synchronous_commit=off",
     "full_page_writes=off",
 )
-WHERE = (
-    "/usr/lib/postgresql/{}/bin",
-    "/usr/pgsql-{}/bin",
-    "/opt/homebrew/opt/postgresql@{}/bin",
-    "/usr/local/opt/postgresql@{}/bin",
-)
 ROOT = Path(__file__).parent.parent
 DOWNLOADS = ROOT / "build" / "programs"
 """The directory in which `--install` installs missing versions."""
 
 
 def find(version: str) -> Path | None:
-    """Return the binary directory for a PostgreSQL version, preferring a system installation to the bundled server."""
-    system = [Path(pattern.format(version)) for pattern in WHERE]
-    for directory in [*system, DOWNLOADS / f"postgresql-{version}" / "bin"]:
-        if (directory / "initdb").exists() and (directory / "postgres").exists():
-            return directory
+    """Return the binary directory for a PostgreSQL version, preferring an installed server to the bundled one."""
     # The benchmarks also import this module with earlier releases, which lack this path.
-    from mesh_storage._postgres.embedded.server import programs
+    from mesh_storage._postgres.embedded import installations
 
-    try:
-        return programs(version)
-    except ConfigurationError:
-        return None
+    for installed in installations.find_servers():
+        if installed.major == int(version):
+            return installed.directory
+    downloaded = DOWNLOADS / f"postgresql-{version}" / "bin"
+    if (downloaded / "initdb").exists() and (downloaded / "postgres").exists():
+        return downloaded
+    return installations.find_bundled(int(version))
 
 
 def install(version: str) -> Path | None:

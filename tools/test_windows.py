@@ -111,12 +111,13 @@ def install_packages(lock: str) -> None:
 @contextmanager
 def tcp_server() -> Generator[str]:
     """Run a temporary PostgreSQL on 127.0.0.1, because Wine cannot use Unix-domain sockets, and yield its URL."""
-    from mesh_storage._postgres.embedded.server import programs
-    from tools.test_matrix import server
+    from tools.test_matrix import find, server
 
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
-    with server(programs(), port=port) as url:
+    programs = find("18")
+    assert programs is not None, "the development environment has the bundled server"
+    with server(programs, port=port) as url:
         yield url
 
 

@@ -1,4 +1,4 @@
-"""Determine the database server from the settings, and start the bundled server if the settings select it."""
+"""Determine the database server from the settings, and start the local server if the settings select it."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ if TYPE_CHECKING:  # This module is imported on demand at run time.
 _PROBE_TIMEOUT_S = 2.0
 
 
-def open_server(settings: Settings, *, create: bool = True, space: int = 0) -> Server:
-    """Return the server for the settings, starting the bundled server if they select it.
+def open_server(settings: Settings, *, create: bool = True, space: int = 0, major: int | None = None) -> Server:
+    """Return the server for the settings, starting the local server if they select it.
 
-    If `create` is False, the bundled server does not create a database. `space` is the number of bytes that a temporary
-    server will need.
+    If `create` is False, the local server does not create a database. `space` is the number of bytes that a temporary
+    server will need. A temporary server is an installed PostgreSQL of the version `major`, if there is one.
 
     Raises:
-        ConfigurationError: A setting is invalid, or the `embedded` extra is not installed.
-        UnavailableError: The bundled server does not start, or it has no data and `create` is False.
+        ConfigurationError: A setting is invalid, or no PostgreSQL is found for the local server.
+        UnavailableError: The local server does not start, or it has no data and `create` is False.
     """
     try:
-        return _open(settings, create=create, space=space)
+        return _open(settings, create=create, space=space, major=major)
     except ConfigurationError as error:
         config_error = error.with_traceback(None)
     # Raise outside the `except` block, because the original frames contain parts of the URL.
@@ -88,9 +88,9 @@ def check_session(connection: psycopg.Connection[Any], server: Server) -> bool:
     return False
 
 
-def _open(settings: Settings, *, create: bool, space: int) -> Server:
+def _open(settings: Settings, *, create: bool, space: int, major: int | None) -> Server:
     check_precedence(settings)
-    embedded = _open_embedded(settings, create=create, space=space)
+    embedded = _open_embedded(settings, create=create, space=space, major=major)
     if embedded is None:
         local = local_parameters(settings) if settings.transaction_pooling else None
         replicas, in_order = replica_arguments(settings)
@@ -102,7 +102,7 @@ def _open(settings: Settings, *, create: bool, space: int) -> Server:
         )
     if settings.replica_url is not None:
         embedded.close()
-        raise ConfigurationError("invalid setting 'replica_url': the bundled PostgreSQL has no replicas")
+        raise ConfigurationError("invalid setting 'replica_url': the local PostgreSQL has no replicas")
     unpooled = settings.model_copy(update={"transaction_pooling": False})
     try:
         connect = {**embedded.connect_arguments, **session_arguments(unpooled, {}, {})}
@@ -113,7 +113,7 @@ def _open(settings: Settings, *, create: bool, space: int) -> Server:
     return Server(connect, embedded)
 
 
-def _open_embedded(settings: Settings, *, create: bool, space: int) -> EmbeddedServer | None:
+def _open_embedded(settings: Settings, *, create: bool, space: int, major: int | None) -> EmbeddedServer | None:
     if settings.url is None:
         if settings.host:
             return None
@@ -122,7 +122,7 @@ def _open_embedded(settings: Settings, *, create: bool, space: int) -> EmbeddedS
         prefix = settings.model_config.get("env_prefix", "").upper()
         raise ConfigurationError(
             f"no database is configured: pass a URL or a host, or set {prefix}URL "
-            "in the environment or .env, for example to postgresql://user@host/mesh, or to embedded: for the bundled "
+            "in the environment or .env, for example to postgresql://user@host/mesh, or to embedded: for the local "
             "PostgreSQL"
         )
     url = read_secret(settings.url, "url")
@@ -134,7 +134,7 @@ def _open_embedded(settings: Settings, *, create: bool, space: int) -> EmbeddedS
     if scheme == "memory":
         if rest not in ("", "//"):
             raise ConfigurationError("invalid setting 'url': nothing may follow memory:; use embedded: with a path")
-        return EmbeddedServer.temporary(space=space)
+        return EmbeddedServer.temporary(space=space, major=major)
     path = rest.removeprefix("//")
     return EmbeddedServer.open(Path(path) if path else None, create=create)
 

@@ -94,7 +94,7 @@ def check_bundled_server() -> None:
     """Raise `ConfigurationError` where the bundled server cannot run."""
     if not HAS_BUNDLED_SERVER:
         raise ConfigurationError(
-            "the bundled PostgreSQL (embedded: or memory:) does not run on Windows; install PostgreSQL or "
+            "the local PostgreSQL (embedded: or memory:) does not run on Windows; install PostgreSQL or "
             "start it in a container, and set MESH_STORAGE_URL (for the databases of tests, MESH_STORAGE_TEST_URL) "
             "to its postgresql:// URL"
         )

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from mesh_storage._postgres.connect.target import Server
-from mesh_storage._postgres.embedded.server import EmbeddedServer
 from mesh_storage.testing import Databases
-from tests.backup.helpers import SYSTEM_15, Saved, save, server_of, system_server
+from tests.backup.helpers import Saved, save, server_of, system_server
+from tools.test_matrix import find
 
 
 @pytest.fixture(scope="session")
@@ -26,14 +26,9 @@ def databases_of(mesh_storage_databases: Databases) -> Iterator[Callable[[str], 
         def give(version: str) -> Databases:
             if version == "18" and not os.environ.get("MESH_STORAGE_TEST_URL"):
                 return mesh_storage_databases
-            if version == "15":
-                if not SYSTEM_15.exists():
-                    pytest.skip("PostgreSQL 15 is not there")
-                databases = Databases(stack.enter_context(system_server(SYSTEM_15, "-c listen_addresses=''")))
-            else:
-                server = EmbeddedServer.temporary(version=version)
-                stack.callback(server.close)
-                databases = Databases({**server.connect_arguments, "dbname": "postgres"})
+            if (programs := find(version)) is None:
+                pytest.skip(f"PostgreSQL {version} is not there")
+            databases = Databases(stack.enter_context(system_server(programs, "-c listen_addresses=''")))
             stack.callback(databases.close)
             return databases
 

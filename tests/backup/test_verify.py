@@ -78,6 +78,7 @@ LACKING = {
 
 
 @pytest.mark.parametrize("what", LACKING)
+@pytest.mark.usefixtures("bundled_server")
 def test_verify_reports_dependency_missing_from_temporary_server(
     of_debian: Server, tmp_path: Path, capsys: pytest.CaptureFixture[str], what: str
 ) -> None:

@@ -1,1 +1,1 @@
-"""The bundled PostgreSQL server that `embedded:` and `memory:` URLs start."""
+"""The local PostgreSQL server that `embedded:` and `memory:` URLs start."""

@@ -1,4 +1,4 @@
-"""The supervisor process, which keeps a bundled PostgreSQL server running while any client process uses it.
+"""The supervisor process, which keeps a local PostgreSQL server running while any client process uses it.
 
 server.py starts this file as a script, so it uses only the standard library. Each client process keeps a connection to
 the supervisor's control socket. That connection closes when the client exits, even if the client is killed. The
@@ -36,6 +36,9 @@ READY = "ready"
 PORT = 5432
 OWN_DIRECTORY = Path("/proc/self/cwd")
 """Linux's path to the working directory, which needs no permission on the parents of that directory."""
+CREATOR_FILE = "mesh_storage_installation"
+"""The file in the data directory that names the directory of the installed server that created the cluster. A cluster
+without it was created by the bundled server, like those of all releases before 0.12."""
 _SOCKET = f".s.PGSQL.{PORT}"
 _STARTS_IN_A_ROW = 10
 _RESTARTS_IN_A_ROW = 3
@@ -171,22 +174,24 @@ class Supervisor:
         home: str,
         sockets: str,
         programs: str,
-        account: list[int],
+        account: list[int] | None,
         *,
         temporary: bool,
         copy: str | None,
         is_hidden: bool,
+        is_installed: bool,
     ) -> None:
         self._home = Path(home)
         self._sockets = Path(sockets)
         self._programs = Path(programs)
         self._data = self._home / "data"
-        self._account = account
+        self._account = account or []
         self._temporary = temporary
         self._is_hidden = is_hidden
         """Whether a parent directory of the data is closed to the account."""
+        self._is_installed = is_installed
         self._copy = copy
-        """The directory with a copy of the programs, if the account cannot reach the installed ones."""
+        """The directory with a copy of the programs, if the account cannot reach the bundled ones."""
         self._users = Clients(self._is_running)
         self._server: subprocess.Popen[bytes] | None = None
         self._complaint = ""
@@ -266,12 +271,19 @@ class Supervisor:
         unfinished = self._home / "data.new"
         shutil.rmtree(unfinished, ignore_errors=True)
         self._make_directory(unfinished)
+        # Without a locale, text sorts alike on every server, and an upgrade of libc cannot invalidate an index.
         options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-instructions"]
-        # By default, autovacuum runs only once a minute, and deleted rows take up space until then.
-        options += ["--no-sync"] if self._temporary else ["--set", "autovacuum_naptime=10s"]
+        if self._temporary:
+            options.append("--no-sync")
         _, errors = self._launch("initdb", unfinished, *options, stderr=subprocess.PIPE).communicate()
         if not (unfinished / "PG_VERSION").exists():
             raise ChildProcessError(f"initdb failed: {errors.decode(errors='replace').strip()[-2000:]}")
+        if not self._temporary:
+            # By default, autovacuum runs only once a minute, and deleted rows take up space until then. The initdb of
+            # PostgreSQL 15 has no `--set`.
+            self._append(unfinished / "postgresql.conf", b"autovacuum_naptime = 10s\n")
+            if self._is_installed:
+                self._append(unfinished / CREATOR_FILE, bytes(self._programs))
         unfinished.replace(self._data)
 
     def _start(self, attempts: int) -> None:
@@ -343,6 +355,15 @@ class Supervisor:
         path.mkdir(mode=0o700)
         if self._account:
             os.chown(path, *self._account)
+
+    def _append(self, path: Path, content: bytes) -> None:
+        """Append durably to a file of the account. Root must not follow a link that the account has put there."""
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600), "ab") as file:
+            if self._account:
+                os.fchown(file.fileno(), *self._account)
+            file.write(content)
+            file.flush()
+            os.fsync(file)
 
 
 def _read_reason(log: Path) -> str:

@@ -10,6 +10,7 @@ from tests.support.schema_helpers import execute, rows
 
 
 @pytest.mark.heavy
+@pytest.mark.usefixtures("bundled_server")
 def test_bundled_server_has_the_documented_extensions() -> None:
     manual = (Path(__file__).parents[3] / "docs" / "bundled-server.md").read_text()
     documented = re.findall(r"`(\w+)`", manual.partition(" extensions: ")[2].partition(".")[0])

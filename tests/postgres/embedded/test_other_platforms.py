@@ -131,8 +131,8 @@ def test_server_starts_with_an_invalid_locale(tmp_path: Path, monkeypatch: pytes
 def test_bundled_server_is_refused_on_windows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "win32")
     monkeypatch.setattr(platforms, "HAS_BUNDLED_SERVER", False)
-    calls = (lambda: EmbeddedServer.open(tmp_path / "mesh"), EmbeddedServer.temporary, server.programs)
-    for call in (*calls, server.default_home):
+    calls = (lambda: EmbeddedServer.open(tmp_path / "mesh"), EmbeddedServer.temporary, server.default_home)
+    for call in calls:
         with pytest.raises(ConfigurationError, match=r"Windows.*MESH_STORAGE_URL"):
             call()
     assert list(tmp_path.iterdir()) == []
