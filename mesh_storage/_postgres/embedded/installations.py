@@ -14,7 +14,6 @@ import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from mesh_storage._postgres.connect import libpq_env
 from mesh_storage._postgres.embedded import supervisor
@@ -80,11 +79,17 @@ def read_version(directory: Path, names: Sequence[str], account: Account = None)
 @functools.lru_cache(maxsize=64)
 def _ask_version(program: Path, account: Account, _changed: int) -> str | None:
     """Return the version that a program reports. The result is cached until the file's modification time changes."""
-    options: dict[str, Any] = {}
-    if account:
-        options = {"user": account[0], "group": account[1], "extra_groups": [], "cwd": "/"}
+    user, group = account or (None, None)
     result = subprocess.run(
-        [program, "--version"], capture_output=True, timeout=30, check=True, env=libpq_env.for_programs(), **options
+        [program, "--version"],
+        capture_output=True,
+        timeout=30,
+        check=True,
+        env=libpq_env.for_programs(),
+        cwd="/",
+        user=user,
+        group=group,
+        extra_groups=[] if account else None,
     )
     version = VERSION.search(result.stdout.decode(errors="replace"))
     return version and version[0]
