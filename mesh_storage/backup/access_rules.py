@@ -20,6 +20,8 @@ logger = logging.getLogger("mesh_storage")
 
 _INVOKER = re.compile(rb"(?m)^CREATE VIEW .* WITH \(.*security_invoker='?(on|true|1)\b")
 _DEFAULTS_OF_ROLE = re.compile(rb'^(ALTER DEFAULT PRIVILEGES) FOR ROLE (?:"(?:[^"]|"")*"|\w+)')
+_NOT_GRANTED_OR_REVOKED = ("01006", "01007")
+"""The server only warns a role that does not own the object."""
 _IS_EXEMPT = "SELECT rolsuper OR rolbypassrls FROM pg_roles WHERE rolname = current_user"
 _IS_SUPERUSER = "SELECT rolsuper FROM pg_roles WHERE rolname = %s"
 _PROTECTED = """
@@ -58,6 +60,9 @@ class AccessRules:
 
     def note_created(self, entry: Entry) -> None:
         self._unowned.append(entry)
+
+    def note_omitted(self, described: str) -> None:
+        self._omitted.add(described)
 
     def admits_policy(self, entry: Entry) -> bool:
         """Return False for a permissive policy of a table whose own ones decide who has access, like its grants."""
@@ -129,29 +134,29 @@ class AccessRules:
             elif error is not None:
                 self._omitted.add(f"privileges on {entry.name}, because of {error.diag.message_primary!r}")
 
-    def grant_on_database(self, entry: Entry) -> None:
-        connection = self._connection
-        if value(connection, "SELECT pg_has_role(datdba, 'USAGE') FROM pg_database WHERE datname = current_database()"):
-            renamed = dump_script.rename_database(entry.sql, connection.info.dbname)
-            self.grant(entry._replace(sql=renamed), only_closing=False)
-        else:  # The server would only warn.
-            self._omitted.add("the privileges on the database, which another role owns")
-
     def warn_about_omissions(self) -> None:
         if omitted := sorted(self._omitted):
             logger.warning(
-                "the restore has left out %s; the restoring role owns those objects, so grant the privileges again",
+                "the restore has left out %s; ask an administrator to add what is still needed",
                 "; ".join(omitted),
                 extra={"event": "restore", "left_out": omitted},
             )
 
     def _try(self, statement: bytes) -> psycopg.Error | None:
         """Execute a statement, and return its error if a role, an object or a privilege is missing."""
+
+        def note_warning(notice: psycopg.errors.Diagnostic) -> None:
+            if notice.sqlstate in _NOT_GRANTED_OR_REVOKED:
+                self._omitted.add(f"privileges, because {notice.message_primary}")
+
+        self._connection.add_notice_handler(note_warning)
         try:
             with self._connection.transaction():
                 self._connection.execute(statement)
         except (psycopg.ProgrammingError, psycopg.errors.InvalidGrantOperation) as error:
             return error
+        finally:
+            self._connection.remove_notice_handler(note_warning)
         return None
 
 

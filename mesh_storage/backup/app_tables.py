@@ -33,7 +33,12 @@ def describe(connection: Driver, scope: Scope, skipped: list[int]) -> ServicePar
         ],
         needs=[],
         skipped=skipped,
-        omitted=[(table.namespace, table.name) for table in scope.list_omitted_tables()],
+        omitted=[(table.namespace, table.name) for table in scope.list_omitted()],
+        provided=[
+            key
+            for key, (namespace, _) in tables.items()
+            if namespace in scope.foreign_schemas and key not in scope.named
+        ],
     )
 
 
@@ -43,7 +48,7 @@ def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
     Raises `ConflictError` if the application's Alembic revision in the database differs from the revision in the
     backup.
     """
-    oids = find_with_partitions(connection, [*manifest.own_tables.values()])
+    oids = find_with_partitions(connection, [*manifest.replaced_tables.values()])
     revisions = manifest.own.revisions if manifest.own else {}
     for table, backed_up in revisions.items():
         name = manifest.own_tables[table]

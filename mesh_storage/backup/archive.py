@@ -37,6 +37,9 @@ _AFTER_MIGRATIONS = ("POLICY", "ROW SECURITY", "PUBLICATION", "PUBLICATION TABLE
 """The first entry of these kinds ends the schema's part. A policy or a publication could block the library's writes."""
 _PARTS = ("COMMENT", "SECURITY LABEL", "DEFAULT", "SEQUENCE OWNED BY", "INDEX ATTACH")
 """The entries that complete another entry's object, and apply only if that object is new."""
+_MEMBERSHIPS = ("PUBLICATION TABLE", "PUBLICATION TABLES IN SCHEMA", "USER MAPPING")
+"""The entries that give access. Between existing objects, their absence is a decision of the operator."""
+_OF_DATABASE = ("EVENT TRIGGER", "PUBLICATION", "SUBSCRIPTION")
 _MISSING_ROLE = re.compile(r'role "(.*)" does not exist')
 _FUNCTION_IN_CONTEXT = re.compile(r'^(?:SQL|PL/\w+) function "?([^"(\n]+)', re.MULTILINE)
 _OPTIONAL_OBJECTS = re.compile(
@@ -68,6 +71,14 @@ _EXISTING = """
         UNION ALL SELECT tableoid, 0, extname FROM pg_extension
         UNION ALL SELECT tableoid, 0, evtname FROM pg_event_trigger
         UNION ALL SELECT tableoid, 0, pubname FROM pg_publication
+        UNION ALL SELECT m.tableoid, relnamespace, concat(pubname, ' ', relname) FROM pg_publication_rel AS m
+            JOIN pg_publication AS p ON p.oid = prpubid JOIN pg_class AS c ON c.oid = prrelid
+        UNION ALL SELECT 'pg_subscription'::regclass, 0, subname FROM pg_subscription
+            WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+        UNION ALL SELECT 0, 0, concat('USER MAPPING ', usename, ' SERVER ', srvname) FROM pg_user_mappings
+        UNION ALL SELECT tableoid, 0, concat('CAST (', castsource::regtype, ' AS ', casttarget::regtype, ')')
+            FROM pg_cast
+        UNION ALL SELECT 0, relnamespace, relname FROM pg_class WHERE relrowsecurity
         UNION ALL SELECT tableoid, 0, fdwname FROM pg_foreign_data_wrapper
         UNION ALL SELECT tableoid, 0, srvname FROM pg_foreign_server
         UNION ALL SELECT tableoid, relnamespace, relname FROM pg_class
@@ -97,6 +108,10 @@ class Selection:
     """The tables whose rows are loaded, each with its name in the target."""
     rows: int
     skipped: Collection[int]
+    merged: Collection[Name]
+    """The tables that keep their rows if they exist."""
+    keeps_migrator: bool
+    """Whether the owner of the library's tables gets its objects back. Old formats lack some of them."""
     has_library_triggers: bool
     """Whether the archive provides the library's triggers. Otherwise, the statements of the migrations do."""
     is_empty: bool
@@ -146,11 +161,14 @@ class ArchiveLoader:
         self._skipped = {*selection.skipped}
         self._types: dict[Name, dict[str, str]] = {}
         """The column types in the archive of the tables that exist."""
+        self._types_by_entry: dict[int, dict[str, str]] = {}
+        self._domains: dict[str, str] = {}
+        """The base types in the archive of the domains that exist with another one."""
         self._checks: list[Entry] = []
         self.columns: dict[Name, list[str]] = {}
         """The columns of each table in the archive."""
         self._existing = self._list_existing()
-        self._access = AccessRules(connection, selection.namespace, keeps_migrator=selection.has_library_triggers)
+        self._access = AccessRules(connection, selection.namespace, keeps_migrator=selection.keeps_migrator)
         self._trigger_functions = frozen_sql.read_trigger_functions().keys() - {"mesh_record_commit"}
         self._settings = {*column(connection, "SELECT name FROM pg_settings")} - {"lock_timeout"}
         query = "SELECT 'lz4' = ANY(enumvals) FROM pg_settings WHERE name = 'default_toast_compression'"
@@ -218,8 +236,9 @@ class ArchiveLoader:
             return {*rows(self._connection, _EXISTING)}
 
     def _is_skipped(self, entry: Entry) -> bool:
-        # Release 0.11 has listed the foreign servers as skipped, but not their user mappings.
-        if entry.id in self._skipped and entry.kind not in ("FOREIGN DATA WRAPPER", "SERVER"):
+        # Release 0.11 has listed these as skipped, although a user mapping or a closed function needs them.
+        is_needed = entry.kind in ("FOREIGN DATA WRAPPER", "SERVER", "DEFAULT ACL") and entry.namespace == "-"
+        if entry.id in self._skipped and not is_needed:
             return True
         if entry.kind in ("DATABASE", "SEQUENCE SET"):  # The manifest has the positions of the sequences.
             return True
@@ -253,12 +272,16 @@ class ArchiveLoader:
         is_identity = entry.kind == "SEQUENCE" and b" AS IDENTITY (" in entry.sql
         if entry.kind in _PARTS or is_identity or entry.name.endswith(" _RETURN"):
             return not self._created.isdisjoint(entry.dependencies)
+        if entry.kind in _MEMBERSHIPS and not self._selection.is_empty and self._created.isdisjoint(entry.dependencies):
+            return False
         return not self._exists(entry) and (entry.kind != "POLICY" or self._access.admits_policy(entry))
 
     def _run(self, entry: Entry) -> None:
         selection = self._selection
         if self._is_skipped(entry):
             self._skipped.add(entry.id)
+            if entry.kind in _OF_DATABASE and selection.is_empty and not self._exists(entry):
+                self._access.note_omitted(entry.description)
         elif not entry.kind:
             self._change_settings(entry)
         elif entry.kind == "DATABASE PROPERTIES":
@@ -271,13 +294,21 @@ class ArchiveLoader:
         elif entry.kind == "COMMENT" and entry.name.startswith(("DATABASE ", "SCHEMA public")):
             self._comment_on_database(entry)
         else:
-            self._access.note_entry(entry)
-            if entry.kind == _REFRESH:
-                self._refresh(entry)
-            elif self._is_due(entry):
-                self._create(entry)
-            elif entry.kind == "TABLE" and entry.name != table_names.VERSION_TABLE:
-                self._compare_table(entry)
+            self._define(entry)
+
+    def _define(self, entry: Entry) -> None:
+        """Create an entry's object, or compare it with the one that exists."""
+        self._access.note_entry(entry)
+        if entry.kind == _REFRESH:
+            self._refresh(entry)
+        elif self._is_due(entry):
+            self._create(entry)
+        elif entry.kind == "TABLE" and entry.name != table_names.VERSION_TABLE:
+            self._compare_table(entry)
+        elif entry.kind == "DOMAIN":
+            self._compare_domain(entry)
+        elif entry.kind == "SCHEMA" and self._selection.is_empty:
+            self._access.note_created(entry)
 
     def _change_settings(self, entry: Entry) -> None:
         """Run the script's settings, except `lock_timeout` and those that the server does not have."""
@@ -297,17 +328,18 @@ class ArchiveLoader:
 
     def _grant(self, entry: Entry) -> None:
         """Apply privileges. An object that existed keeps its own, but a recovery closes it to PUBLIC if it was."""
-        if self._selection.is_trial:
+        selection = self._selection
+        is_of_database = entry.name.startswith("DATABASE ")
+        if selection.is_trial or not (is_of_database or self._skipped.isdisjoint(entry.dependencies)):
             return
-        if entry.name.startswith("DATABASE "):
-            if self._selection.is_empty:  # Other applications may need to connect to any other database.
-                self._access.grant_on_database(entry)
-        elif not self._skipped.isdisjoint(entry.dependencies):
-            return
-        elif self._selection.is_empty or not self._created.isdisjoint(entry.dependencies):
+        if is_of_database:
+            entry = entry._replace(sql=dump_script.rename_database(entry.sql, self._connection.info.dbname))
+        if selection.is_empty or not self._created.isdisjoint(entry.dependencies):
             self._access.grant(entry, only_closing=False)
-        elif self._selection.has_library_triggers:
-            self._access.grant(entry, only_closing=True)
+        elif selection.has_library_triggers:
+            self._access.note_omitted(f"the grants on {entry.name}, which other applications may be using")
+            if not is_of_database:
+                self._access.grant(entry, only_closing=True)
 
     def _comment_on_database(self, entry: Entry) -> None:
         """Comment on the database or on its schema `public`, which only their owner may do."""
@@ -360,10 +392,19 @@ class ArchiveLoader:
             else:
                 return
 
+    def _compare_domain(self, domain: Entry) -> None:
+        for name, base in domain.find(dump_script.CREATE_DOMAIN):
+            query = "SELECT format_type(typbasetype, typtypmod) FROM pg_type WHERE oid = %s::regtype"
+            if value(self._connection, query, name) != base:
+                self._domains[name] = base
+
     def _compare_table(self, table: Entry) -> None:
         """Note the column types of a table that exists, and the check constraints that it may lack."""
         name = quoted(table.namespace, table.name)
-        self._types[table.namespace, table.name] = dump_script.read_column_types(table)
+        types = self._types[table.namespace, table.name] = self._types_by_entry[table.id] = {}
+        for parent in table.dependencies:  # A table's definition leaves out the columns that it inherits.
+            types |= self._types_by_entry.get(parent, {})
+        types |= {name: self._domains.get(kind, kind) for name, kind in dump_script.read_column_types(table).items()}
         for (generated,) in table.find(dump_script.GENERATED_COLUMN):  # The rows of the backup lack these columns.
             with self._explain_errors(table):
                 execute(self._connection, f"SELECT {generated} FROM {name} LIMIT 0")
@@ -426,6 +467,8 @@ class ArchiveLoader:
                 return
         target = value(self._connection, "SELECT format('%%I.%%I', %s::text, %s::text)", *(name or data.name))
 
+        merges = data.name in selection.merged and data.name in self._types
+
         def count_block(row_count: int) -> None:
             self._loaded_rows += row_count if is_counted else 0
             self._loaded_blocks += 1
@@ -433,7 +476,7 @@ class ArchiveLoader:
                 self._report(Progress("load", self._loaded_rows, selection.rows))
 
         with translate_missing_prerequisites(f"the backup's table {target}"):
-            table_rows.load(self._connection, data, target, self._types.get(data.name, {}), count_block)
+            table_rows.load(self._connection, data, target, self._types.get(data.name, {}), count_block, merges=merges)
         self._report(Progress("load", self._loaded_rows, selection.rows))
 
     def _write_large_objects(self, data: LargeObjectData) -> None:

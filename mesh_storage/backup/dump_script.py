@@ -39,6 +39,9 @@ _SET_LARGE_OBJECT_OWNER = re.compile(rb"(?m)^ALTER LARGE OBJECT \d+ OWNER TO %s;
 
 CREATE_POLICY = re.compile(rb"(?m)^CREATE POLICY %s ON (%s)( AS RESTRICTIVE|)" % (_IDENTIFIER, _TABLE))
 CREATE_DATABASE = re.compile(rb"(?m)^CREATE DATABASE %s (WITH .*?)(?: TABLESPACE = .*)?;$" % _IDENTIFIER)
+CREATE_DOMAIN = re.compile(
+    rb"(?m)^CREATE DOMAIN (%s) AS (.+?)(?: COLLATE | DEFAULT | NOT NULL| CONSTRAINT |;?$)" % _TABLE
+)
 CREATE_LARGE_OBJECT = re.compile(rb"(?m)^SELECT pg_catalog.lo_create\('(\d+)'\);$")
 DATABASE_SETTING = re.compile(
     rb"(?m)^ALTER (?:ROLE (?P<role>%s) IN )?DATABASE %s " % (_IDENTIFIER, _IDENTIFIER)

@@ -1,6 +1,6 @@
 """Decide which of a database's objects belong in a backup.
 
-A backup has everything that pg_dump writes, except other deployments, the schemas of a hosting provider that nothing
+A backup has everything that pg_dump writes, except other deployments, the tables of a hosting provider that nothing
 refers to, and the tables that the caller has not named. pg_dump has no option to leave out a function or an extension,
 so the manifest lists the entries that a restore must skip.
 """
@@ -91,7 +91,7 @@ class Scope:
 
     def list_dump_options(self) -> Iterator[str]:
         if not self.is_whole:
-            yield from ("--no-blobs", "--no-publications", "--no-subscriptions")
+            yield "--no-blobs"
         yield from (f"--exclude-schema={quoted(name)}" for name in self.excluded_schemas)
         used = {relation.namespace for relation in self.included}
         patterns = {
@@ -104,7 +104,7 @@ class Scope:
         yield from (f"--exclude-table={pattern}" for pattern in sorted(patterns))
         with_rows = {table.oid for table in self.tables.values()}
         for relation in self.included:
-            has_rows = relation.oid in with_rows or (relation.is_registered and relation.namespace in self.schemas)
+            has_rows = relation.oid in with_rows or relation.is_registered
             if relation.kind == "S" or (relation.kind == "r" and not has_rows):
                 yield f"--exclude-table-data={quoted(relation.namespace, relation.name)}"
 
@@ -132,14 +132,21 @@ class Scope:
             return value(connection, _EXTENSION_SCHEMA, entry.name) in self.foreign_schemas
         if entry.namespace in self.foreign_schemas:
             return True
-        is_of_database = entry.kind in ("EVENT TRIGGER", "DEFAULT ACL") or entry.kind.startswith("PUBLICATION")
-        return is_of_database and (re.match(_PROVIDER_ROLES, entry.owner) is not None or not self.is_whole)
+        is_of_provider = re.match(_PROVIDER_ROLES, entry.owner) is not None
+        if entry.kind.startswith(("EVENT TRIGGER", "PUBLICATION", "SUBSCRIPTION")):
+            return is_of_provider or not self.is_whole
+        return entry.kind == "DEFAULT ACL" and is_of_provider
 
-    def list_omitted_tables(self) -> list[Relation]:
-        return [t for t in self.omitted if t.is_table and t.namespace in self.schemas and not t.parents]
+    def list_omitted(self) -> list[Relation]:
+        """Return the application's tables and views that the caller has not named."""
+        return [
+            relation
+            for relation in self.omitted
+            if relation.kind != "S" and relation.namespace in self.schemas and not relation.parents
+        ]
 
     def warn_about_omitted_tables(self) -> None:
-        if names := [_key(table, self.namespace) for table in self.list_omitted_tables()]:
+        if names := [_key(table, self.namespace) for table in self.list_omitted() if table.is_table]:
             logger.warning(
                 "these tables are not in the backup, because they were not named: %s",
                 ", ".join(names),
@@ -154,18 +161,18 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
     relations = [relation for relation in everything if not relation.is_of_extension]
     deployments = {table.namespace for table in relations if table.name == _MARKER} - {namespace}
     of_providers = {*column(connection, _PROVIDER_SCHEMAS, _PROVIDER_ROLES)} - {namespace}
-    if named is None and not deployments:
-        of_providers -= _list_referenced_schemas(connection, of_providers)
     shared = [name for name in column(connection, _SCHEMAS) if name not in deployments | of_providers]
     schemas = [namespace] if deployments else shared
     library = [relation for relation in relations if _is_of_library(relation, location, named or ())]
     library_oids = {relation.oid for relation in library}
     others = [relation for relation in relations if relation.oid not in library_oids]
     if named is None:
-        chosen = [relation for relation in others if relation.namespace in schemas]
+        referenced = set[int]() if deployments else _list_referenced(connection, of_providers)
+        chosen = [relation for relation in others if relation.namespace in schemas or relation.oid in referenced]
         # The tables of a deployment in `public` may be shared too.
         elsewhere = {*shared, "public"} - {*schemas}
-        candidates = (table for table in others if table.namespace in elsewhere)
+        registered = [table for table in everything if table.is_registered]
+        candidates = (table for table in (*others, *registered) if table.namespace in elsewhere)
         if deployments:
             _check_complete(connection, [table for table in candidates if table.name not in _NEVER_SHARED])
     else:
@@ -182,11 +189,11 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
         for relation in application
         if relation.is_readable or relation.kind != "S" or library_oids.isdisjoint(relation.parents)
     ]
-    of_extensions = [relation for relation in everything if relation.is_of_extension]
-    if named is None:
-        required += [relation for relation in of_extensions if relation.is_registered and relation.namespace in schemas]
-    else:
-        of_extensions = [relation._replace(is_registered=False) for relation in of_extensions]
+    of_extensions: list[Relation] = []
+    for relation in (relation for relation in everything if relation.is_of_extension):
+        is_wanted = relation.namespace in schemas or (relation.namespace in of_providers and relation.is_readable)
+        of_extensions.append(relation._replace(is_registered=relation.is_registered and named is None and is_wanted))
+    required += [relation for relation in of_extensions if relation.is_registered]
     _check_privileges(connection, required)
     _check_dependencies(connection, application, omitted)
     # A policy or a column of this deployment may use a function or a type that all deployments share.
@@ -215,12 +222,23 @@ def is_empty(connection: Driver) -> bool:
     return all(relation.is_of_extension or relation.namespace in of_providers for relation in relations)
 
 
-def _list_referenced_schemas(connection: Driver, schemas: set[str]) -> set[str]:
-    """Return those of the schemas to whose tables the objects outside them refer, also through another of them."""
-    referenced = set[str]()
-    while found := column(connection, _REFERENCED_SCHEMAS, schemas=[*schemas - referenced]):
-        referenced.update(found)
+def _list_referenced(connection: Driver, schemas: set[str]) -> set[int]:
+    """Return the OIDs of the relations in these schemas that the application needs, directly or through each other."""
+    referenced = set[int]()
+    arguments = {"schemas": [*schemas], "providers": _PROVIDER_ROLES}
+    while schemas and (found := {*column(connection, _REFERENCED, **arguments, known=[*referenced])} - referenced):
+        referenced |= found
     return referenced
+
+
+def warn_about_unreadable_objects(connection: Driver) -> None:
+    """Name what pg_dump leaves out, because only a superuser may read the passwords in it."""
+    if names := column(connection, _UNREADABLE):
+        logger.warning(
+            "only a superuser can back up these objects completely: %s",
+            ", ".join(names),
+            extra={"event": "backup", "left_out": names},
+        )
 
 
 def _key(table: Relation, namespace: str) -> str:
@@ -340,17 +358,40 @@ _PROVIDER_SCHEMAS = """
     SELECT nspname::text FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$|public$)'
     AND (pg_get_userbyid(nspowner) ~ %s OR nspname = 'extensions' AND to_regrole('supabase_admin') IS NOT NULL)
 """
-# The address of a foreign key, of a view's rule and of a policy begins with the schema of their relation.
-_REFERENCED_SCHEMAS = """
-    SELECT DISTINCT nspname::text FROM pg_depend
-    JOIN pg_class AS c ON refclassid = c.tableoid AND refobjid = c.oid AND relkind IN ('r', 'p', 'v', 'm')
-    JOIN pg_namespace AS n ON n.oid = relnamespace AND nspname = ANY(%(schemas)s)
-    WHERE deptype = 'n' AND classid = ANY('{pg_constraint, pg_rewrite, pg_policy}'::regclass[])
-    AND (pg_identify_object_as_address(classid, objid, 0)).object_names[1] <> ALL(%(schemas)s)
-    AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
+# Each link leads from a relation or a function to an object that it needs, and a trigger or a policy counts as its
+# table. A provider's table is also needed if the application has attached one of those to it, or is its owner.
+_REFERENCED = """
+    WITH link AS (
+        SELECT holder, (pg_identify_object_as_address(classid, objid, 0)).object_names[1] AS holder_schema,
+            coalesce((SELECT typrelid FROM pg_type WHERE tableoid = refclassid AND oid = refobjid), refobjid) AS needed,
+            (pg_identify_object(refclassid, refobjid, 0)).schema AS needed_schema, classid
+        FROM pg_depend, coalesce((
+            SELECT min(refobjid) FROM pg_depend AS own
+            WHERE (own.classid, own.objid) = (pg_depend.classid, pg_depend.objid)
+            AND own.deptype IN ('a', 'i') AND own.refclassid = 'pg_class'::regclass
+        ), objid) AS holder
+        WHERE deptype = 'n' AND objid >= 16384
+        AND classid = ANY('{pg_constraint, pg_rewrite, pg_policy, pg_trigger, pg_proc, pg_attrdef}'::regclass[])
+    )
+    SELECT c.oid::bigint FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
+    WHERE nspname = ANY(%(schemas)s) AND (c.oid IN (
+        SELECT needed FROM link WHERE holder_schema <> ALL(%(schemas)s) OR holder = ANY(%(known)s::oid[])
+        UNION ALL
+        SELECT holder FROM link WHERE classid = ANY('{pg_policy, pg_trigger}'::regclass[])
+        AND needed_schema <> ALL(%(schemas)s)
+    ) OR relowner IN (SELECT oid FROM pg_roles WHERE NOT rolsuper AND rolname !~ %(providers)s))
 """
 _EXTENSION_SCHEMA = """
-    SELECT nspname::text FROM pg_extension JOIN pg_namespace AS n ON n.oid = extnamespace WHERE extname = %s
+    SELECT nspname::text FROM pg_extension JOIN pg_namespace AS n ON n.oid = extnamespace
+    WHERE extname = %s AND extconfig IS NULL
+"""
+_UNREADABLE = """
+    SELECT name FROM (
+        SELECT 'subscription ' || subname FROM pg_subscription JOIN pg_database AS d ON d.oid = subdbid
+        WHERE datname = current_database()
+        UNION ALL
+        SELECT concat('user mapping for ', usename, ' on ', srvname) FROM pg_user_mappings WHERE umoptions IS NULL
+    ) AS objects (name) WHERE current_setting('is_superuser') = 'off'
 """
 _USED_SEQUENCES = """
     SELECT refobjid::bigint FROM pg_attrdef AS d JOIN pg_depend ON classid = d.tableoid AND objid = d.oid

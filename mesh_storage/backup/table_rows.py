@@ -20,15 +20,24 @@ _STAGING = "pg_temp.mesh_storage_restored_rows"
 
 
 def load(
-    connection: Driver, data: TableData, target: str, dumped_types: Mapping[str, str], report: Callable[[int], None]
+    connection: Driver,
+    data: TableData,
+    target: str,
+    dumped_types: Mapping[str, str],
+    report: Callable[[int], None],
+    *,
+    merges: bool,
 ) -> None:
-    """Copy rows into `target`, and pass the number of rows in each block to `report`."""
+    """Copy rows into `target`, and pass the number of rows in each block to `report`.
+
+    With `merges`, the table keeps its rows, and gets only those whose keys it lacks.
+    """
     names = dump_script.split_identifiers(data.columns)
     types = catalog.list_stored_columns(connection, target)
     _check_names(target, names, types)
     changed = [name for name in names if dumped_types.get(name, types[name]) != types[name]]
     with _redacting_data_errors(target):
-        if not changed:
+        if not changed and not merges:
             _copy(connection, target, data, report)
             return
         # The input functions of many types round or truncate a value without an error.
@@ -38,7 +47,7 @@ def load(
             _check_conversion(connection, target, name, dumped_types[name], types[name])
         values = ", ".join(f"CAST({quoted(name)} AS {types[name]})" for name in names)
         insert = f"INSERT INTO {target} {data.columns} OVERRIDING SYSTEM VALUE SELECT {values} FROM {_STAGING}"
-        execute(connection, insert, f"DROP TABLE {_STAGING}")
+        execute(connection, f"{insert} ON CONFLICT DO NOTHING" if merges else insert, f"DROP TABLE {_STAGING}")
 
 
 def _check_names(table: str, backed_up: list[str], existing: Mapping[str, str]) -> None:

@@ -182,3 +182,51 @@ def test_interrupted_verification_keeps_the_backup(create, tmp_path):
     with pytest.raises(KeyboardInterrupt):
         backup.backup(create(), tmp_path / "backup", verify=True, progress=interrupt)
     assert Manifest.read(tmp_path / "backup.unverified").rows
+
+
+@pytest.mark.parametrize(
+    ("tables", "narrowing"),
+    [
+        (
+            "CREATE TABLE base (price numeric(9, 4)); CREATE TABLE t () INHERITS (base)",
+            "ALTER TABLE base ALTER price TYPE numeric(9, 0)",
+        ),
+        (
+            "CREATE DOMAIN money4 AS numeric(9, 4); CREATE TABLE t (price money4)",
+            "DROP DOMAIN money4 CASCADE; CREATE DOMAIN money4 AS numeric(9, 0); ALTER TABLE t ADD price money4",
+        ),
+    ],
+)
+def test_restore_refuses_a_narrowed_parent_or_domain(create, tmp_path, tables, narrowing):
+    url = create()
+    execute(url, tables, "INSERT INTO t VALUES (1.2345)")
+    backup.backup(url, tmp_path / "backup", jobs=1)
+    execute(url, narrowing)
+    with pytest.raises(ConflictError, match="would change values"):
+        backup.restore(url, tmp_path / "backup", overwrite_all=True)
+
+
+def test_restore_in_place_gives_a_recreated_function_its_owner(create, role, tmp_path):
+    url = create()
+    execute(url, "CREATE FUNCTION f() RETURNS integer LANGUAGE sql SECURITY DEFINER RETURN 1")
+    execute(url, f'ALTER TABLE nodes OWNER TO "{role}"', f'ALTER FUNCTION f OWNER TO "{role}"')
+    backup.backup(url, tmp_path / "backup", jobs=1)
+    execute(url, "DROP FUNCTION f")
+    backup.restore(url, tmp_path / "backup", overwrite_all=True)
+    assert execute(url, "SELECT pg_get_userbyid(proowner) FROM pg_proc WHERE proname = 'f'") == [(role,)]
+
+
+def test_restore_adds_the_missing_rows_of_a_providers_table_that_the_application_refers_to(create, tmp_path):
+    source, target = create(), create(with_schema=False)
+    if not execute(source, "SELECT FROM pg_roles WHERE rolname = 'neon_auth'"):
+        execute(source, "CREATE ROLE neon_auth")
+    for url in (source, target):
+        execute(url, "CREATE SCHEMA auth AUTHORIZATION neon_auth; CREATE TABLE auth.users (id integer PRIMARY KEY)")
+        execute(url, "CREATE TABLE auth.sessions (id integer)")
+    execute(source, "INSERT INTO auth.users VALUES (1), (2); INSERT INTO auth.sessions VALUES (1)")
+    execute(source, "CREATE TABLE profiles (id integer REFERENCES auth.users); INSERT INTO profiles VALUES (1)")
+    execute(target, "INSERT INTO auth.users VALUES (2), (3)")
+    assert "auth.sessions" not in backup.backup(source, tmp_path / "backup", verify=True).rows
+    backup.restore(target, tmp_path / "backup")
+    assert execute(target, "SELECT id FROM auth.users ORDER BY 1") == [(1,), (2,), (3,)]
+    assert execute(target, "TABLE profiles") == [(1,)]
