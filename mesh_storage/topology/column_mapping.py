@@ -52,8 +52,12 @@ from mesh_storage.topology.records import (
 _REQUIRED = frozenset({"name", "ip_address", "source", "target"})
 _MAYBE_ADDRESS = re.compile(r"^ip|ip(v?[46])?\d?$|addr|^host(name)?$|^mgmt|^management")
 _OTHER_ADDRESS = re.compile(r"gateway|gw|mask|subnet|network|dns|ntp|peer|neighbor|remote|proxy|nexthop|localaddresses")
-_NO_ADDRESS = re.compile(r"range|pool|prefix|block|scope|broadcast|(start|end)(ip|addr|$)|version|firmware")
+_VERSION = re.compile(r"version|firmware")
+_NO_ADDRESS = re.compile(rf"range|pool|prefix|block|scope|broadcast|(start|end)(ip|addr|$)|{_VERSION.pattern}")
 """Matches the headers of ranges and version numbers, whose values may look like addresses."""
+_MAYBE_OWN = re.compile(r"network|(back|front)[ _-]?end|loopback.*|dns[ _-]?name")
+"""Matches the words that prevent a guess, although the addresses under them may belong to the rows."""
+_DNS_HEADER = re.compile(r"fqdn|(dns|host)name")
 _SECOND_ADDRESS = re.compile(r"bmc|ipmi|^ilo|drac|oob|^old|old$|^prev|former|backup")
 _OTHER_SUBJECT = re.compile(r"^(vm|guest|virtualmachine|instance|container|pod)(name)?$|^neighbou?r(?!s|count)")
 _MAYBE_SUBJECT = re.compile(
@@ -78,6 +82,11 @@ _OTHER_WORD = re.compile(r"ports|port\d+|parts?|posts?|stats|states|cast")
 _OTHER_END = re.compile(
     r"^(remote|peer|neighbo|connect(ed|s)to|cable|side|termination|local(int|port)|[abz](end|side)|end[abz]$)"
 )
+_PORT_OWNER = re.compile(
+    r"((?!is|has).*switch|sw|(patch)?panel|uplink|connect(ed|s)to|neighbou?r)"
+    r"(device|(host)?name|id|no|number|ip|(ip)?address)?"
+)
+"""Matches the device that a node is plugged into."""
 _UPLINKS = ("switch", "router")
 _HOST_HEADERS = ("host", "hostname", "address")
 _OTHER_UNIT = re.compile("bandwidth[kgt]?bps|latency[nuµμ]?s")
@@ -144,6 +153,7 @@ class ColumnMapping:
             self._guess_address()
             self._add_fallbacks()
             self._check_name()
+            self._check_port()
 
     def _find_header(self, wanted: str) -> str | None:
         if wanted in self._table.samples:
@@ -273,6 +283,17 @@ class ColumnMapping:
         is_subject = (is_guest or is_connected) and not _PART.fullmatch(word)
         return self._ask("name", cause, [rival, name] if is_subject else [name, rival])
 
+    def _check_port(self) -> None:
+        """Ask whether `Port` is the TCP port if another header, such as `Switch`, suggests a physical one."""
+        samples = self._table.samples
+        port = self.headers.get("port", "")
+        if self.is_export or "port" in self.chosen or not (port and samples[port]):
+            return
+        for header in samples:
+            if header not in self.headers.values() and _PORT_OWNER.fullmatch(normalized(header)):
+                cause = f"next to {quoted(header)}, {quoted(port)} may be a physical port instead of the TCP port"
+                raise self._ask("port", cause, ["", port])
+
     def _guess_address(self) -> None:
         """Recognize a header such as `public_ip` or `Address` if most of its values are addresses."""
         if "ip_address" in {*self.headers, *self._disabled, *self._misspelled.values()}:
@@ -391,7 +412,7 @@ class ColumnMapping:
         readable = [header for header in headers if any(is_host(choose_address(value)) for value in samples[header])]
         if not readable:
             return Remedy(f"{quoted(headers[0])} has addresses among other text; give them a column; {otherwise}")
-        own = [header for header in readable if _may_be_own_address(header)]
+        own = [header for header in readable if may_be_own_address(header)]
         options = [choose_column("ip_address", header) for header in (own or readable)[:_MAX_LISTED]]
         text = f"{' or '.join(map(show_option, options))} supplies one, and {otherwise}"
         if own:
@@ -403,10 +424,13 @@ class ColumnMapping:
     def _may_have_addresses(self, header: str) -> bool:
         word = normalized(header)
         values = [value for value in self._table.samples[header] if choose_address(value) or mentions_address(value)]
-        if _NO_ADDRESS.search(word) or not values:
+        # Unless the import asks, a graph gets its names as addresses, so even `loopback_prefix` must count there.
+        unrelated = _VERSION if self._table.is_graph else _NO_ADDRESS
+        if unrelated.search(word) or not values:
             return False
         count = sum(map(mentions_address, values))
-        if _MAYBE_ADDRESS.search(word) and "mail" not in word:
+        may_have_hosts = _DNS_HEADER.search(word) and not self._has_hosts(self.headers.get("name", ""))
+        if may_have_hosts or (_MAYBE_ADDRESS.search(word) and "mail" not in word):
             return count > 0 or has_addresses(values, is_host)
         return 2 * count >= len(values)
 
@@ -467,10 +491,10 @@ def is_own_address(header: str) -> bool:
     return not any(pattern.search(normalized(header)) for pattern in (_OTHER_ADDRESS, _SECOND_ADDRESS, _NO_ADDRESS))
 
 
-def _may_be_own_address(header: str) -> bool:
+def may_be_own_address(header: str) -> bool:
     """Return whether a header such as `ip_or_subnet`, `IP/Mask` or `Network Address` may have the rows' addresses."""
     parts = re.split(r"[/(&+]|[ _](?:or|and)[ _]", header.lower())
-    return any(is_own_address(part.replace("network", "")) for part in parts if part)
+    return any(is_own_address(_MAYBE_OWN.sub("", part)) for part in parts if part)
 
 
 def _is_familiar(kind: Kind, header: str) -> bool:

@@ -102,7 +102,9 @@ _MAX_LENGTH_DIFFERENCE = 2
 
 _PLACEHOLDERS = frozenset({"-", "--", "\u2013", "\u2014", "?", "n/a", "na", "none", "null", "unknown", "dhcp", "tbd"})
 _PREFIX_LENGTH = re.compile(r"/[\d.]+$")
-_ADDRESS_WORDS = (re.compile(r"[\d.]{7,}(?:/\d+)?"), re.compile(r"[\da-fA-F:]{7,}(?:/\d+)?"))
+_BEFORE_MASK = re.compile(r"(?<=[\da-fA-F:])(?:[\s,;/]+(?=(?:255|0)(?:\.\d+){3})|\s*/\s*(?=\d{1,3}(?![\w.:])))")
+"""Matches what separates an address from its mask, wildcard mask or prefix length."""
+_ADDRESS_WORDS = (re.compile(r"[\d.]{7,}(?:/[\d.]+)?"), re.compile(r"[\da-fA-F:]{7,}(?:/\d+)?"))
 _DNS_NAME = re.compile(r"(?!(\d+\.){3}[^.]*$)([\w-]{1,63}\.){1,126}[^\W\d][\w-]*\.?")
 
 
@@ -317,15 +319,23 @@ def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
         return None
 
 
+def _attach_masks(value: Any) -> str:
+    """Rewrite `10.0.0.0 255.0.0.0` as `10.0.0.0/255.0.0.0`, so that the mask is not read as a second address."""
+    return _BEFORE_MASK.sub("/", str(value))
+
+
 def choose_address(cell: Any) -> Any:
     """Return a cell's address without its prefix length. From a list, choose the first that is not link-local."""
     if isinstance(cell, list):
-        items = sorted(cast("list[object]", cell), key=is_network)
+        items = sorted(cast("list[object]", cell), key=lambda item: is_network(_attach_masks(item)))
         usable = (item for item in items if not ((address := parse_address(item)) and address.is_link_local))
         return choose_address(next((item for item in usable if isinstance(item, str)), None))
     if is_blank(cell) or str(cell).lower() in _PLACEHOLDERS:
         return None
-    parts = re.findall(r"[^\s,;]+", str(cell).replace(" / ", " "))
+    text = _attach_masks(cell)
+    if is_network(text):
+        return text
+    parts = re.findall(r"[^\s,;]+", text.replace(" / ", " "))
     if parts and parts != [str(cell)] and all(map(parse_address, parts)):
         return choose_address(parts)
     return drop_prefix_length(cell)
@@ -343,7 +353,7 @@ def is_host(value: Any) -> bool:
 
 def mentions_address(value: Any) -> bool:
     """Return whether a host's address is anywhere in a value, such as a URL or a nested object."""
-    words = [word.strip(".") for pattern in _ADDRESS_WORDS for word in pattern.findall(str(value))]
+    words = [word.strip(".") for pattern in _ADDRESS_WORDS for word in pattern.findall(_attach_masks(value))]
     # A mask is in the reserved range, and a network without a prefix length usually ends with a zero.
     return any(address.packed[-1] and not address.is_reserved for address in filter(None, map(parse_address, words)))
 

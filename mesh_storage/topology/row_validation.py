@@ -11,7 +11,7 @@ from typing import Any
 
 from mesh_storage.models.base import NAME_LENGTH
 from mesh_storage.topology.column_mapping import ColumnMapping
-from mesh_storage.topology.columns import COLUMNS, count_rows, list_examples, quoted
+from mesh_storage.topology.columns import COLUMNS, count_rows, list_examples, mentions_address, quoted
 from mesh_storage.topology.records import (
     ALL_SKIPPED,
     ENDS,
@@ -164,7 +164,8 @@ class Collector:
         self._check_options_were_used()
         has_addresses = self.address_remedy or any("ip_address" in node.values for node in self.topology.nodes)
         if self.topology.nodes and self._has_only_graphs and not has_addresses:
-            self.topology.address_defaults_to_name = True
+            self.address_remedy = self._advise_for_ids()
+            self.topology.address_defaults_to_name |= self.address_remedy is None
         if not self.options.is_lenient:
             self._reject_repeated_names()
         if renamed := _add_suffixes(self.topology.nodes):
@@ -182,6 +183,15 @@ class Collector:
         self._ids.clear()
         if warnings and not (self.problems or any(getattr(self.topology, kind) for kind in KINDS)):
             self.problems.append(ALL_SKIPPED)
+
+    def _advise_for_ids(self) -> Remedy | None:
+        """Return the remedy for missing addresses, if ids such as `10.0.0.1:179` contain them."""
+        if self.options.columns.get("ip_address") == "":
+            return None
+        if not any(mentions_address(node_id) for ids in self._ids.values() for node_id in ids):
+            return None
+        otherwise = f"{choose_column('ip_address')} uses the names instead"
+        return Remedy(f"the ids have addresses among other text; give them a column; {otherwise}")
 
     def _reject_repeated_names(self) -> None:
         """Reject the nodes whose name is taken, unless they have their own ids in a graph without addresses."""

@@ -101,6 +101,10 @@ def test_graph_with_a_gap_or_a_doubt_is_refused(load, nodes):
         ([{"hostname": "a", "ip": "10.0.0.1", "status": True}], {"a": "10.0.0.1"}),
         ("hostname,device_type\n10.0.0.1,ios\nb.example,ios", {"10.0.0.1": "10.0.0.1", "b.example": "b.example"}),
         ("hostname,sysName\n10.0.0.1,a", {"a": "10.0.0.1"}),
+        ("Hostname,IP\na,10.0.0.1 255.0.0.0", {"a": "10.0.0.1"}),
+        ("Hostname,IP\na,10.0.0.1 / 10.0.0.2", {"a": "10.0.0.1"}),
+        ("Name,IP,Switch,Port\na,10.0.0.1,sw-1,Gi0/1", {"a": "10.0.0.1"}),
+        (graphml(n0={"label": "a", "firmware": "7.1.2.3", "prefix": "10.0.0.128 255.255.255.128"}), {"a": "a"}),
         ("Hostname,IP\na,10.0.0.0/31", {"a": "10.0.0.0"}),
         ([{"hostname": "a", "addresses": ["10.0.0.0/8", "10.0.0.1/8"]}], {"a": "10.0.0.1"}),
     ],
@@ -143,6 +147,11 @@ def test_values_are_trimmed_in_each_format(load, mesh_storage, content):
         ("ip_cidr", "10.0.0.0/255.0.0.0"),
         ("IP Address", "10.0.0.0/8"),
         ("IPv6", "2001:db8::/32"),
+        ("IPv6", "2001:db8:: / 32"),
+        ("IP", "10.0.0.0 255.0.0.0"),
+        ("IP", "10.0.0.0 / 255.0.0.0"),
+        ("IP", "10.0.0.128 0.0.0.127"),
+        ("IP", "10.0.0.0 /8"),
     ],
 )
 def test_network_is_no_address(load, mesh_storage, header, value):
@@ -159,6 +168,8 @@ def test_network_is_no_address(load, mesh_storage, header, value):
         "Name,Site,IP Address,Platform,Description,Port,Status\nfw,Lab,,,,,",
         "Name,Description,Port\nfw,,",
         "name,platform,version,status\nfw,,,",
+        [{"name": "fw", "ip_address": "10.0.0.1", "platform": "", "version": "", "status": ""}],
+        [{"name": "fw", "ip_address": "10.0.0.1", "platform": " "}],
         {"results": [{"name": "fw", "platform": None, "description": "", "port": None}]},
         graphml(n0={"label": "fw", "platform": "", "description": " "}),
     ],
@@ -180,3 +191,43 @@ def test_explicit_null_and_our_own_headers_clear_a_value(load, mesh_storage):
     load("name,description\nfw,")
     node = mesh_storage.nodes.get_by_name("fw")
     assert (node.platform, node.description) == (None, "")
+
+
+@pytest.mark.parametrize("header", ["Switch", "Access Switch", "Switch Name", "Patch Panel", "Connected To"])
+def test_port_next_to_a_switch_needs_a_choice(load, mesh_storage, header):
+    mesh_storage.nodes.add(Node(name="cam", ip_address="10.0.0.1", port=9000))
+    text = f"Name,IP Address,{header},Port\ncam,10.0.0.1,sw-1,24"
+    with pytest.raises(topology.InvalidFileError, match="--column port= or --column port=Port"):
+        load(text)
+    load(text, columns={"port": ""})
+    assert mesh_storage.nodes.get_by_name("cam").port == 9000
+    load(text, columns={"port": "Port"})
+    assert mesh_storage.nodes.get_by_name("cam").port == 24
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("backend_ip", "10.0.0.1"),
+        ("fqdn", "a.example.net"),
+        ("dns_name", "a.example.net"),
+        ("loopback_prefix", "10.0.0.1/32"),
+    ],
+)
+def test_graph_asks_for_an_attribute_with_addresses(load, mesh_storage, key, value):
+    content = {"nodes": [{"id": 1, "name": "a", key: value}], "links": []}
+    with pytest.raises(topology.InvalidFileError, match=f"--column ip_address={key}"):
+        load(content)
+    load(content, columns={"ip_address": key})
+    assert addresses(mesh_storage) == {"a": value.removesuffix("/32")}
+
+
+@pytest.mark.parametrize(
+    "content",
+    [{"nodes": [{"id": "10.0.0.1:179", "label": "a"}], "links": []}, graphml(**{"10.0.0.1:179": {"label": "a"}})],
+)
+def test_graph_asks_if_its_ids_contain_addresses(load, mesh_storage, content):
+    with pytest.raises(topology.InvalidFileError, match="the ids have addresses"):
+        load(content)
+    load(content, columns={"ip_address": ""})
+    assert addresses(mesh_storage) == {"a": "a"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from importlib import import_module
@@ -15,9 +16,10 @@ from zipfile import ZipFile
 from mesh_storage._util.extras import describe_extra
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.topology import grids
-from mesh_storage.topology.column_mapping import is_own_address
+from mesh_storage.topology.column_mapping import may_be_own_address
 from mesh_storage.topology.columns import (
     choose_address,
+    is_network,
     list_examples,
     mentions_address,
     normalized,
@@ -42,6 +44,7 @@ _USUAL_TITLES = ("nodes", "devices", "hosts", "inventory", "links", "edges", "ro
 _DEVICE = "host|device|node|server|switch|router|computer"
 _DEVICE_HEADER = re.compile(rf"({_DEVICE})(name)?|mac(address)?|serial(number|no)?|model")
 _NAME_HEADER = re.compile(rf"{_DEVICE}|({_DEVICE}|ap|accesspoint|firewall|printer|camera)?name")
+_GATEWAY_HEADER = re.compile(r"gateway|gw")
 _UNCALCULATED = BrokenCell("the formula has no stored result")
 _STORED_EMPTY = object()
 """Stands for a cell that is in the file but has no value, because it has only a style or only a formula."""
@@ -102,15 +105,35 @@ def _has_new_address(lines: list[grids.Line], known: set[str]) -> bool:
     """Return whether a sheet has the address of a device that is not in `known`, whatever its headers are."""
     headers: dict[int, str] = {}
     with_addresses: set[int] = set()
+    gateways = defaultdict[int, list[str]](list)
+    first_cells = (cell for _, cells in lines[: grids.HEADER_LINES] for cell in cells)
+    names_gateways = any(normalized(str(cell)) == "gatewayname" for cell in first_cells)
     for _, cells in lines:
         for position, cell in enumerate(cells):
             if parse_address(address := choose_address(cell)) and mentions_address(address):
                 with_addresses.add(position)
-                if address not in known and is_own_address(headers.get(position, "")):
-                    return True
+                header = headers.get(position, "")
+                if _GATEWAY_HEADER.search(normalized(header)):
+                    if names_gateways or not _has_network(cells):
+                        gateways[position].append(address)
+                elif address not in known and (not header or may_be_own_address(header)):
+                    masks = filter(_is_mask, cells)
+                    if not _has_network([address, *masks]):
+                        return True
             elif position not in with_addresses and isinstance(address, str) and not address[0].isdigit():
                 headers[position] = address
-    return False
+    # Devices share their gateway, so one that differs in each row is probably what the rows describe.
+    return any(len({*column}) == len(column) and not known.issuperset(column) for column in gateways.values())
+
+
+def _is_mask(cell: Any) -> bool:
+    return str(cell).startswith(("255.", "/"))
+
+
+def _has_network(cells: list[Any]) -> bool:
+    """Return whether a row has a subnet, as in a list of VLANs. Its mask may be in another cell."""
+    masks = ["", *filter(_is_mask, cells)]
+    return any(is_network(choose_address(f"{cell} {mask}".strip())) for cell in cells for mask in masks)
 
 
 def _has_new_name(lines: list[grids.Line], known: set[str]) -> bool:
