@@ -27,7 +27,19 @@ from mesh_storage.errors import ConfigurationError
 logger = logging.getLogger("mesh_storage")
 
 PREFIX = "MESH_STORAGE_"
-_OTHER_NAMES = {"max_connections": "pool_size", "MAX_CONNECTIONS": "POOL_SIZE", "DATABASE_URL": "URL"}
+_OTHER_NAMES = {
+    **dict.fromkeys(("DATABASE_URL", "DB_URL", "DSN", "URI"), "URL"),
+    **dict.fromkeys(("DATABASE_NAME", "DB", "DBNAME", "DB_NAME"), "DATABASE"),
+    **dict.fromkeys(("DB_HOST", "HOSTNAME"), "HOST"),
+    **dict.fromkeys(("DB_USER", "USERNAME"), "USER"),
+    **dict.fromkeys(("SSL", "TLS_MODE"), "SSLMODE"),
+    "DB_PORT": "PORT",
+    "PASS": "PASSWORD",
+    "MAX_CONNECTIONS": "POOL_SIZE",
+    "max_connections": "pool_size",
+}
+"""What other programs call our settings."""
+_SERVICE_ADDRESS = re.compile(r"\w+_PORT=(tcp|udp|sctp)://\S+:\d+")
 _KUBERNETES_VARIABLE = re.compile(
     r"\w+_(SERVICE_HOST=.*|SERVICE_PORT(_\w+)?=.*|PORT=(tcp|udp|sctp)://.*|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?=.*)",
     re.DOTALL,
@@ -45,6 +57,11 @@ def is_unset(name: str, value: str | None) -> bool:
     return value is None or not value.strip() or bool(_KUBERNETES_VARIABLE.fullmatch(f"{name.upper()}={value}"))
 
 
+def is_service_address(name: str, value: str | None) -> bool:
+    """Return whether a variable that is named like a port has the address of a Kubernetes Service instead."""
+    return bool(_SERVICE_ADDRESS.fullmatch(f"{name.upper()}={value}"))
+
+
 class Variables:
     """The environment and the `.env` files of one class of settings. `arguments` are those of its constructor."""
 
@@ -58,7 +75,7 @@ class Variables:
         self._aliases = {name: _list_aliases(field) for name, field in model.model_fields.items()}
 
     def check(self, arguments: Iterable[str], library: Collection[str]) -> None:
-        """Raise `ConfigurationError` for a likely mistake, and warn about the environment's unknown variables."""
+        """Raise `ConfigurationError` for a likely mistake, and warn about other unknown variables."""
         known = {*self._aliases}.union(*self._aliases.values())
         if wrong := sorted(name for name in arguments if name not in known and not name.startswith("_")):
             raise ConfigurationError(f"invalid setting {_describe_problems(wrong, known)}")
@@ -82,33 +99,39 @@ class Variables:
             unknown = (name for name in variables if self._is_unknown(name) and not name.startswith(own))
             return sorted(name.removeprefix(self.prefix) for name in unknown)
 
-        names = {name.upper() for name in known}
-        for path in self._files:
-            unknown = list_unknown(self._read_file(path))
-            if self.prefix != PREFIX:  # The application may have other variables with its prefix, such as APP_HOSTS.
-                long_names = [name.upper() for name in library if len(name) > len("host")]
-                unknown = [name for name in unknown if difflib.get_close_matches(name, long_names, cutoff=0.9)]
+        def reject(unknown: list[str], source: str) -> None:
             if unknown:
-                problems = _describe_problems(unknown, names, self.prefix)
-                raise ConfigurationError(f"invalid setting {problems} (correct or remove it in {path.name})")
-        if unknown := list_unknown(_list_set_names(os.environ)):
+                problems = _describe_problems(unknown, {name.upper() for name in known}, self.prefix)
+                raise ConfigurationError(f"invalid setting {problems} (correct or remove it in {source})")
+
+        def list_near_misses(variables: Iterable[str]) -> list[str]:
+            return [name for name in list_unknown(variables) if self._is_near_miss(name, library)]
+
+        list_mistakes = list_unknown if self.prefix == PREFIX else list_near_misses
+        for path in self._files:
+            reject(list_mistakes(self._read_file(path)), path.name)
+        environment = _list_set_names(os.environ)
+        reject(list_near_misses(environment), "the environment")
+        reject(list_near_misses(self._list_secrets()), "the secrets directory")
+        if unknown := list_unknown(environment):
             _warn(tuple(unknown), frozenset(known), self.prefix)
 
     def list_before_url(self, arguments: Collection[str], fields: Iterable[str]) -> list[str]:
-        """Return the fields that an argument or the environment sets, if the URL comes from a later source."""
-        environment = _list_set_names(os.environ)
+        """Return the fields that come from a source with a higher precedence than that of the URL."""
+        sources = [_list_set_names(os.environ), *map(self._read_file, reversed(self._files)), self._list_secrets()]
 
         def rank(field: str) -> int:
             if any(name in arguments for name in (field, *self._aliases[field])):
-                return 0
-            return 1 if any(name in environment for name in self._list_names([field])) else 2
+                return -1
+            names = self._list_names([field])
+            return next((place for place, source in enumerate(sources) if source.intersection(names)), len(sources))
 
         return [field for field in fields if rank(field) < rank("url")]
 
     def check_unread(self, fields: Iterable[str]) -> None:
         """Raise if one of these unset fields has a variable with the library's prefix, which this class ignores."""
-        secrets = (file.name.upper() for path in _list_paths(self._config["secrets_dir"]) for file in path.glob("*"))
-        given = {*_list_set_names(os.environ), *secrets}.union(*map(self._read_file, self._files or [Path(".env")]))
+        in_files = map(self._read_file, self._files or [Path(".env")])
+        given = _list_set_names(os.environ).union(self._list_secrets(), *in_files)
         for name in fields:
             if f"{PREFIX}{name.upper()}" in given:
                 raise ConfigurationError(
@@ -122,6 +145,18 @@ class Variables:
     def _is_unknown(self, name: str) -> bool:
         is_known = name.removeprefix(self.prefix).lower() in self._aliases or name in self._list_names(self._aliases)
         return name.startswith(self.prefix) and not is_known and not name.startswith(f"{self.prefix}TEST_")
+
+    def _is_near_miss(self, name: str, library: Collection[str]) -> bool:
+        """Return whether an unknown name, without the prefix, was probably meant as one of the library's settings."""
+        settings = [setting.upper() for setting in library]
+        if self.prefix != PREFIX:  # The application may have other variables with its prefix, such as APP_HOSTS.
+            long_names = [setting for setting in settings if len(setting) > len("host")]
+            return bool(difflib.get_close_matches(name, long_names, cutoff=0.9))
+        is_transposed = any(sorted(name) == sorted(setting) for setting in settings)
+        return is_transposed or name in _OTHER_NAMES or bool(difflib.get_close_matches(name, settings, cutoff=0.8))
+
+    def _list_secrets(self) -> set[str]:
+        return {file.name.upper() for path in _list_paths(self._config["secrets_dir"]) for file in path.glob("*")}
 
     def _read_file(self, path: Path) -> set[str]:
         with suppress(OSError, UnicodeError):  # `check` reports these errors for the files that the class reads.
@@ -177,18 +212,27 @@ def _find_problem(path: Path, encoding: str | None, names: re.Pattern[str]) -> s
         text = "\0"
     if "\0" in text:  # UTF-16 without a byte order mark is valid UTF-8.
         return "it is not valid UTF-8; save it as UTF-8"
-    earlier = ""
+    earlier: list[Binding] = []
     for binding in parse_stream(StringIO(text)):
         source = binding.original.string
         if (mention := names.search(source)) and (problem := _check_binding(binding, names, earlier)):
-            number = (earlier + source[: mention.start()]).count("\n") + 1
+            number = (_join(earlier) + source[: mention.start()]).count("\n") + 1
             return f"line {number} {problem}"
-        earlier += source
+        earlier.append(binding)
     return None
 
 
-def _check_binding(binding: Binding, names: re.Pattern[str], earlier: str) -> str | None:
-    source = binding.original.string
+def _join(bindings: Iterable[Binding]) -> str:
+    return "".join(binding.original.string for binding in bindings)
+
+
+def _find_quote(binding: Binding) -> str:
+    """Return the quotation mark around a value, or an empty string."""
+    first = binding.original.string.partition("=")[2].lstrip()[:1]
+    return first if first in ("'", '"') else ""
+
+
+def _check_binding(binding: Binding, names: re.Pattern[str], earlier: Sequence[Binding]) -> str | None:
     if binding.key is None or not re.fullmatch(r"[\w.-]+", binding.key, re.ASCII):
         return "is not NAME=VALUE, or follows an unclosed quote" if binding.error or binding.key else None
     if not names.fullmatch(binding.key):
@@ -196,21 +240,29 @@ def _check_binding(binding: Binding, names: re.Pattern[str], earlier: str) -> st
         return "is inside the quotes of an earlier line; close them" if is_swallowed else None
     if binding.value is None:  # python-dotenv would discard an earlier value, which a shell keeps.
         return None if binding.key in os.environ else "is not NAME=VALUE: it gives no value"
-    quote = source.partition("=")[2].lstrip()[:1]
-    if quote not in ("'", '"') and re.search(rf"\s{names.pattern}", binding.value, re.IGNORECASE):
+    if not _find_quote(binding) and re.search(rf"\s{names.pattern}", binding.value, re.IGNORECASE):
         return "mentions two settings; put each setting on a separate line"
-    if _CONTROL.search(binding.value):
+    return _check_value(binding, earlier)
+
+
+def _check_value(binding: Binding, earlier: Sequence[Binding]) -> str | None:
+    value = binding.value or ""
+    is_literal = _find_quote(binding) == "'"
+    if _CONTROL.search(value):
         return "has a control character or a backslash escape for one; put the value in single quotes"
-    if quote == "'" and _REFERENCE.search(binding.value):
+    if is_literal and _REFERENCE.search(value):
         return "has a ${...}, which python-dotenv expands despite the quotes; set this variable in the environment"
-    return _check_references(binding.value, earlier) if quote != "'" and "$" in binding.value else None
+    return _check_references(value, earlier) if not is_literal and "$" in value else None
 
 
-def _check_references(value: str, earlier: str) -> str | None:
-    known = {**os.environ, **dotenv_values(stream=StringIO(earlier))}
+def _check_references(value: str, earlier: Sequence[Binding]) -> str | None:
+    known = {**os.environ, **dotenv_values(stream=StringIO(_join(earlier)))}
     if any(not match[1] or known.get(match[1]) for match in _SHELL_SYNTAX.finditer(value)):
         return "has a dollar sign in a form that only a shell can expand; write ${NAME}, or use single quotes"
+    places = {binding.key: place for place, binding in enumerate(earlier)}
     for name, default in _REFERENCE.findall(value):
         if not known.get(name) and (name in known or not default):
             return "has a ${...} that names no variable, or an empty one; set that variable"
+        if name in places and (problem := _check_value(earlier[places[name]], earlier[: places[name]])):
+            return f"refers to {name}, which {problem}"
     return None

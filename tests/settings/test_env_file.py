@@ -164,3 +164,13 @@ def test_env_file_that_cannot_be_opened_is_reported() -> None:
 def test_references_are_expanded_as_in_a_shell(tmp_path, lines, database):
     (tmp_path / "shell.env").write_text(lines)
     assert Settings(_env_file=tmp_path / "shell.env").database == database
+
+
+@pytest.mark.parametrize("value", ["'a${b}c'", "a${UNSET_NAME}", "$(whoami)", '"a\\tb"'])
+def test_misread_value_is_rejected_only_if_a_setting_refers_to_it(value):
+    lines = f"FIRST={value}\nSECOND=${{FIRST}}\nMESH_STORAGE_DATABASE=${{SECOND}}\n"
+    Path(".env").write_text(lines)
+    with pytest.raises(ConfigurationError, match="line 3 refers to SECOND, which refers to FIRST, which has"):
+        Settings()
+    Path(".env").write_text(lines.replace("${FIRST}", "mesh"))
+    assert Settings().database == "mesh"

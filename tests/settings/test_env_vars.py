@@ -84,14 +84,13 @@ def test_url_never_overrides_a_setting_with_higher_precedence(monkeypatch, sourc
 def test_unknown_environment_variables_are_ignored_with_one_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    surround(monkeypatch, MESH_STORAGE_ULR="hunter2", mesh_storage_passwort="hunter2", MESH_STORAGE_XYZZY="1")
+    surround(monkeypatch, **dict.fromkeys(["MESH_STORAGE_PASSWORD_FILE", "MESH_STORAGE_XYZZY"], "hunter2"))
     for _ in range(2):
         assert Settings(url=SecretStr("memory:")).password is None
     (warning,) = caplog.records
     assert (warning.levelno, vars(warning)["event"]) == (logging.WARNING, "settings")
     said = warning.getMessage()
-    assert "'MESH_STORAGE_ULR': no such setting; did you mean 'MESH_STORAGE_URL'?" in said
-    assert "'MESH_STORAGE_PASSWORT': no such setting; did you mean 'MESH_STORAGE_PASSWORD'?" in said
+    assert "'MESH_STORAGE_PASSWORD_FILE': no such setting; did you mean 'MESH_STORAGE_PASSWORD'?" in said
     assert "'MESH_STORAGE_XYZZY': no such setting" in said
     assert "hunter2" not in said
 
@@ -163,3 +162,32 @@ def test_any_environment_value_is_accepted_or_rejected_with_setting_name(name: s
         assert f"'{name.lower()}'" in str(error)  # noqa: PT017 - many values are valid
     finally:
         del os.environ[variable]
+
+
+@pytest.mark.parametrize(
+    ("name", "meant"), [("ULR", "URL"), ("passwort", "PASSWORD"), ("SSL_MODE", "SSLMODE"), ("DB_NAME", "DATABASE")]
+)
+def test_misspelled_environment_variable_is_rejected(monkeypatch, name, meant):
+    monkeypatch.setenv(f"MESH_STORAGE_{name}", "hunter2")
+    with pytest.raises(ConfigurationError, match=f"did you mean 'MESH_STORAGE_{meant}'.*the environment") as error:
+        Settings(url="memory:")
+    assert "hunter2" not in str(error.value)
+
+
+@pytest.mark.parametrize("source", [{"_secrets_dir": "."}, {"_env_file": ["base.env", ".env"]}])
+def test_url_from_a_lower_file_never_overrides_the_env_file(source):
+    Path("mesh_storage_url").write_text("postgresql://db/prod")
+    Path("base.env").write_text("MESH_STORAGE_URL=postgresql://db/prod\n")
+    Path(".env").write_text("MESH_STORAGE_DATABASE=scratch\n")
+    with pytest.raises(ConfigurationError, match="'database': it would be ignored"):
+        MeshStorage.open(settings=Settings(**source), lazy=True)
+
+
+def test_subclass_ignores_only_the_address_of_a_kubernetes_service(monkeypatch):
+    class Application(Settings, env_prefix="APP_"):
+        redis_port: int = 6379
+        redis_service_host: str = "localhost"
+
+    surround(monkeypatch, APP_REDIS_PORT="tcp://192.0.2.1:6380", APP_REDIS_SERVICE_HOST="192.0.2.1")
+    found = Application()
+    assert (found.redis_port, found.redis_service_host) == (6379, "192.0.2.1")
