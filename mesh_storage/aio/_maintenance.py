@@ -61,6 +61,8 @@ async def _remove_messages(begin: Begin, older_than: timedelta, results_age: tim
     after: MessagePosition | None = FIRST
     while after is not None:
         async with begin() as uow:
-            deleted, _, after = await uow.maintenance.remove_messages(before, after, maintenance_sql.STEP, results_age)
+            deleted, _, after = await uow.maintenance.remove_messages(
+                before, after, maintenance_sql.STEP, message_age=older_than, result_age=results_age
+            )
         total += deleted
     return Maintained(messages=total)

@@ -71,4 +71,5 @@ def test_maintain_deletes_more_messages_with_one_id_than_fit_in_a_step(storage, 
         old = message(unique(), "shared")
         old.timestamp = 1
         (storage.messages.store if number % 3 else storage.messages.send)(old)
-    assert storage.maintain(messages_older_than=3600).messages == 10
+    assert storage.maintain(messages_older_than=3600).messages == 0
+    assert storage.maintain(messages_older_than=0).messages == 10

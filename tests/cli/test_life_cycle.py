@@ -48,8 +48,9 @@ def test_label_refuses_a_list_with_commas(call, storage, labels):
     assert storage.nodes.get(node.id).labels == {}
 
 
-def test_maintain_waits_for_a_young_result(call, storage):
+def test_maintain_waits_for_a_young_result(call, storage, raw):
     storage.messages.send(message(1, timestamp=1))
+    raw.execute("UPDATE mesh_messages SET created_at = '2001-01-01'")
     storage.messages.ack(storage.messages.claim("b"), result=b"late")
     for flags, remaining in (([], 1), (["--results-older-than", 600], 1), (["--results-older-than", 0], 0)):
         assert call("maintain", "--messages-older-than", 60, *flags, "--url", storage.url)[0] == 0

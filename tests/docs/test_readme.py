@@ -142,8 +142,9 @@ def test_details_of_the_figures_match_recorded_results():
     assert readme.update_performance(text, Report.from_json(readme.RESULTS.read_text(encoding="utf-8"))) == text
 
 
-def test_maintain_deletes_an_old_stored_message_but_keeps_a_queued_one(storage):
+def test_maintain_deletes_an_old_stored_message_but_keeps_a_queued_one(storage, raw):
     storage.messages.store(stored := message("stored", timestamp=1))
     storage.messages.send(queued := message("queued", timestamp=1))
+    raw.execute("UPDATE mesh_messages SET created_at = '2001-01-01'")
     storage.maintain(messages_older_than=86400)
     assert [*storage.messages.get_many([stored.id, queued.id])] == [queued.id]

@@ -49,7 +49,7 @@ def test_statements_are_bounded_among_held_messages_and_broadcasts(storage, raw,
         broadcast(storage, f"wave-{number}", 6 * STEP + number, timestamp=230 * number)
     raw.execute("VACUUM (INDEX_CLEANUP on) mesh_deliveries")
     calls = {
-        "maintain": lambda: storage.maintain(messages_older_than=60, results_older_than=0).messages,
+        "maintain": lambda: storage.maintain(messages_older_than=0, results_older_than=0).messages,
         "purge": lambda: storage.messages.purge(at_second(2000)),
     }
     removed, reads, deletions = measure_statements(calls[method])
@@ -101,7 +101,7 @@ def test_young_results_keep_their_messages_and_statements_stay_bounded(storage, 
         broadcast(storage, number, 2 * STEP, timestamp=number)
     raw.execute("UPDATE mesh_outcomes SET settled_at = '2001-01-01' WHERE receiver <> 'node-99' OR message_id = 'm-7'")
     raw.execute("VACUUM (INDEX_CLEANUP on) mesh_outcomes")
-    removed, reads, _ = measure_statements(lambda: storage.maintain(messages_older_than=60, results_older_than=60))
+    removed, reads, _ = measure_statements(lambda: storage.maintain(messages_older_than=0, results_older_than=60))
     assert (removed.messages, storage.messages.find("m-7")) == (1, None)
     assert raw.execute("SELECT count(*) FROM mesh_outcomes").fetchone() == (22 * STEP,)
     assert max(read["mesh_outcomes_pkey"] for read in reads) <= 6 * STEP  # All results would be 24 steps.

@@ -125,3 +125,11 @@ def test_purge_skips_locked_messages_and_deletes_later_messages(storage: MeshSto
         other.execute("SELECT FROM mesh_messages WHERE timestamp < 4 FOR UPDATE")
         assert [purge(storage) for _ in range(4)] == [2, 3, 1, 0]
     assert [purge(storage) for _ in range(2)] == [3, 1]
+
+
+def test_maintain_counts_the_age_of_a_message_from_its_arrival(storage, raw):
+    store(storage, 1, 2, 3)
+    raw.execute("UPDATE mesh_messages SET created_at = '2001-01-01' WHERE timestamp = 2")
+    raw.execute("UPDATE mesh_messages SET created_at = NULL WHERE timestamp = 3")
+    assert storage.maintain(messages_older_than=86400).messages == 2
+    assert [kept.timestamp for kept in storage.messages.stream()] == [1]

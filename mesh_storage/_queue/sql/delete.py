@@ -69,18 +69,22 @@ _OLD = """
     AND (:receiver IS NOT NULL OR id <> :id)
 """
 _IS_YOUNG = ":result_age IS NOT NULL AND settled_at > (SELECT now() - :result_age)"
+# The sender chooses the timestamp, so a device that was offline delivers messages that are already old.
+_IS_NEW = "(created_at > (SELECT now() - :message_age)) IS TRUE"
 # `steps` has a row for each result, or one for a message without results. A CTE is evaluated on demand, so the limit on
 # these rows also ends the scan of `old`. A message is deleted in the step that finds no more of its results.
 # The results of a kept message count toward that limit too, because the search for a young one may have read them all.
 _PURGE_ON_SERVER = f"""
-    WITH old AS MATERIALIZED (SELECT ctid AS place, timestamp, id, queued {_OLD} ORDER BY timestamp, id LIMIT :step),
+    WITH old AS MATERIALIZED (
+        SELECT ctid AS place, timestamp, id, queued, {_IS_NEW} AS is_new {_OLD} ORDER BY timestamp, id LIMIT :step
+    ),
     steps AS MATERIALIZED (
         SELECT free.timestamp, free.id, locked.place, CASE WHEN NOT is_kept THEN o.result_place END AS result_place,
             CASE WHEN NOT is_kept THEN o.receiver END AS receiver
         FROM (
             SELECT *, EXISTS (SELECT FROM mesh_outcomes WHERE message_id = old.id AND {_IS_YOUNG} OFFSET 0) AS is_kept
-            FROM old
-            WHERE (SELECT true FROM mesh_deliveries WHERE message_id = old.id ORDER BY receiver LIMIT 1) IS NULL
+            FROM old WHERE NOT is_new
+            AND (SELECT true FROM mesh_deliveries WHERE message_id = old.id ORDER BY receiver LIMIT 1) IS NULL
             LIMIT :limit
         ) AS free LEFT JOIN LATERAL (
             SELECT ctid AS place, id FROM mesh_messages WHERE ctid = free.place AND queued = free.queued AND NOT is_kept
@@ -111,7 +115,7 @@ _PURGE_ON_SERVER = f"""
 _PURGE_ON_SHARDS = f"""
     WITH edge AS MATERIALIZED (SELECT timestamp, id {_OLD} ORDER BY timestamp, id OFFSET :step - 1 LIMIT 1),
     old AS MATERIALIZED (
-        SELECT id, timestamp, to_node, queued {_OLD}
+        SELECT id, timestamp, to_node, queued {_OLD} AND NOT ({_IS_NEW})
         AND timestamp <= coalesce((SELECT timestamp FROM edge), {INT64_MAX})
         AND ((timestamp, id) > ((SELECT timestamp FROM edge), (SELECT id FROM edge))) IS NOT TRUE
         AND NOT EXISTS (SELECT FROM mesh_deliveries AS d WHERE d.receiver = m.to_node AND d.message_id = m.id OFFSET 0)
@@ -414,6 +418,7 @@ def _build_purge(sql: str) -> Statement:
         receiver="text",
         step="int",
         limit="int",
+        message_age="interval",
         result_age="interval",
     )
 

@@ -78,10 +78,17 @@ class AsyncMaintenance(AsyncDeliveryClaims):
         return int(await self._fetch_value(maintenance_sql.CUTOFF, older_than=older_than))
 
     async def remove_messages(
-        self, before: int, after: MessagePosition, limit: int, result_age: timedelta | None = None
+        self,
+        before: int,
+        after: MessagePosition,
+        limit: int,
+        *,
+        message_age: timedelta | None = None,
+        result_age: timedelta | None = None,
     ) -> tuple[int, int, MessagePosition | None]:
         """Run one step of `PURGE`. Return the numbers of messages deleted and tried, and the next position or None."""
         parameters = {**after._asdict(), "before": before, "limit": limit, "step": maintenance_sql.STEP}
+        parameters["message_age"] = message_age
         parameters["result_age"] = result_age
         ((deleted, tried, *last),) = await self._transaction.fetch_all(await self._choose_variant(PURGE), parameters)
         timestamp, *_ = last
