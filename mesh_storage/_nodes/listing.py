@@ -42,15 +42,23 @@ _BY_ID = table_of(NodeState).alias("by_id")
 _BY_NAME = table_of(NodeState).alias("by_name")
 _NEVER = sa.literal_column("'-infinity'", sa.DateTime(timezone=True))
 _NAMESAKE = table_of(Node).alias("namesake")
-_HAS_NAMESAKE = (
-    sa.select(sa.true())
-    .where(seek_expression(_NAMESAKE.c.node_name, NODES.columns["name"]), _NAMESAKE.c.node_id != NODES.columns["id"])
-    .order_by(_NAMESAKE.c.node_name)
-    .limit(sa.literal_column("1"))
-    .correlate_except(_NAMESAKE)
-    .scalar_subquery()
-    .is_not(None)
-)
+
+
+def _is_name_used_as(column: sa.ColumnElement[Any]) -> sa.ColumnElement[bool]:
+    """Return the condition that another node has this node's name in a column."""
+    return (
+        sa.select(sa.true())
+        .where(seek_expression(column, NODES.columns["name"]), _NAMESAKE.c.node_id != NODES.columns["id"])
+        .order_by(column)
+        .limit(sa.literal_column("1"))
+        .correlate_except(_NAMESAKE)
+        .scalar_subquery()
+        .is_not(None)
+    )
+
+
+_HAS_NAMESAKE = _is_name_used_as(_NAMESAKE.c.node_name) | _is_name_used_as(_NAMESAKE.c.node_id)
+"""Whether a node's name is also the name or the id of another node. The state under it is then not this node's."""
 
 _LABELS = table_of(Node).c[LABELS]
 _HAS_LABELS = _LABELS != sa.literal_column("'{}'")
@@ -109,12 +117,14 @@ def _is_marked(state: Any) -> Any:
 
 
 def ambiguous_names(session: orm.Session, names: list[str]) -> set[str]:
-    """Return the given names that several nodes have.
+    """Return the given names that several nodes have, or that are the id of a node.
 
     The query selects from the table instead of the model, so that it also counts nodes that loader criteria hide.
     """
     name = NODES.columns["name"]
-    return {*session.scalars(sa.select(name).where(name.in_(names)).group_by(name).having(sa.func.count() > 1))}
+    shared = sa.select(name).where(name.in_(names)).group_by(name).having(sa.func.count() > 1)
+    ids = sa.select(NODES.columns["id"]).where(NODES.columns["id"].in_(names))
+    return {*session.scalars(sa.union_all(shared, ids))}
 
 
 def _time(sql: str) -> sa.Column[Any]:

@@ -60,11 +60,12 @@ def _has_node(column: str, value: str, condition: str = "true", alias: str = "n"
 
 def _is_superseded(own: str, other: str) -> str:
     is_newer = f"(SELECT updated_at FROM mesh_node_state WHERE node_id = n.{other}) > s.updated_at"
-    return _has_node(own, "s.node_id", f"{is_newer} AND {_HAS_UNIQUE_NAME}")
+    is_named_like_id = _has_node("node_id", "n.node_name", alias="namesake")
+    return _has_node(own, "s.node_id", f"{is_newer} AND {_HAS_UNIQUE_NAME} AND NOT {is_named_like_id}")
 
 
 # A node may report under its id or its name. If a state exists under both, the more recent state is used. A state
-# under a name that several nodes have belongs to no node.
+# under a name that several nodes have belongs to no node, and one under an id belongs only to that node.
 _HAS_UNIQUE_NAME = "NOT " + _has_node("node_name", "n.node_name", "namesake.node_id <> n.node_id", "namesake")
 _OF_NODE = f"({_has_node('node_id', 's.node_id')} OR {_has_node('node_name', 's.node_id', _HAS_UNIQUE_NAME)})"
 _LATEST_OF_NODE = (

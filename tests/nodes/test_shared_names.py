@@ -156,3 +156,19 @@ def test_put_by_name_rejects_ambiguous_and_repeated_names(storage, namesakes):
     with pytest.raises(InvalidInputError, match="same name"):
         storage.nodes.put_many(repeated, by=[Node.name])
     assert [node.ip_address for node in storage.nodes.list()] == ["::1"] * 3
+
+
+@pytest.mark.parametrize("batch_size", [1, 10])
+@pytest.mark.parametrize("uses_session", [False, True])
+def test_state_under_an_id_does_not_belong_to_a_node_with_that_name(storage, raw, batch_size, uses_session):
+    real = storage.nodes.add(Node(name="gw", ip_address="::1"))
+    other = storage.nodes.add(Node(name=real.id, ip_address="::2"))
+    report(raw, real.id, 0)
+    report(raw, other.id, 30)
+    with storage.begin() as uow:
+        if uses_session:
+            sa.event.listen(getattr(uow.session, "sync_session", uow.session), "do_orm_execute", lambda _: None)
+        keys = {node.id: state.node_id for node, state in uow.nodes.with_state(batch_size=batch_size)}
+    assert keys == {real.id: real.id, other.id: other.id}
+    assert [state.node_id for state in storage.node_states.mark_lost(60)] == [other.id]
+    assert [node.id for node in storage.nodes.list(lost=True)] == [other.id]

@@ -84,7 +84,7 @@ def _show(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         node = node_named(uow, options.name, options.mesh)
         state = next((state for _, state in uow.nodes.with_state(Node.id == node.id)), None)
         # A message can be addressed to a node's id, or to its name if that name identifies the node.
-        is_shared = uow.nodes.count(Node.name == node.name) > 1
+        is_shared = uow.nodes.count((Node.name == node.name) | (Node.id == node.name)) > 1
         receivers = [node.id] if is_shared else [node.name, node.id]
         backlogs: list[Item] = [
             {"receiver": receiver} | asdict(uow.messages.backlog(receiver)) for receiver in receivers
