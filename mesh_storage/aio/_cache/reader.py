@@ -14,7 +14,9 @@ from pydantic_core import to_json
 from mesh_storage._cache.change_tracker import CHANGED_KEYS, CachedRead, ChangeTracker, SnapshotPosition, read_changes
 from mesh_storage._cache.encoding import LAYOUT, Encoding
 from mesh_storage._cache.redis_client import Address, connect_async, moved_to
+from mesh_storage._changes.types import WATCHABLE
 from mesh_storage._mapping.allowlist import READS
+from mesh_storage._postgres.statement import Statement
 from mesh_storage._postgres.transaction.options import READ_ONLY, TransactionOptions
 from mesh_storage._postgres.transaction.retry import LogThrottle
 from mesh_storage._util import clock
@@ -41,6 +43,11 @@ _RETRY_DELAY_S = 1.0
 _REFRESHING = TransactionOptions(read_only=True, timeout=1.0, overflow=True)
 # REPEATABLE READ makes the cached rows match the database snapshot that is recorded with them.
 _FILLING = TransactionOptions(read_only=True, isolation="repeatable read")
+# A query takes its snapshot before it waits for a restore, whose TRUNCATE then makes the table look empty. LOCK TABLE
+# waits without a snapshot.
+_LOCKS = {
+    name: Statement(f"LOCK TABLE {watched.table.name} IN ACCESS SHARE MODE") for name, watched in WATCHABLE.items()
+}
 
 type Load[M] = Callable[[AsyncTransaction, CachedRead], Awaitable[list[M]]]
 """A function that runs a read against the database."""
@@ -217,7 +224,10 @@ class AsyncReader:
         """Read the objects from the database, store them in Redis and return them."""
         stores = self._entries.is_available
         async with await self._pool.acquire(_FILLING if stores else READ_ONLY) as transaction:
-            position = await self._fetch_changes(transaction) if stores else None
+            position = None
+            if stores:
+                await transaction.execute(_LOCKS[read.aggregate])
+                position = await self._fetch_changes(transaction)
             entities = await load(transaction, read)
         if position is None:
             self._changes.distrust()
