@@ -15,6 +15,7 @@ from sqlalchemy import Uuid
 from sqlalchemy.exc import DBAPIError, SAWarning
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
+from mesh_storage._adapters.sqlalchemy.naive_defaults import check_time_zones
 from mesh_storage._adapters.sqlalchemy.shared_defaults import copy_default
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.table_sql import values_of
@@ -52,6 +53,8 @@ class Write(Batch):
         self._compiled = compiled
         self.rows = rows
         self._generated = _call_defaults(compiled, len(rows))
+        for parameter, defaults in self._generated.items():
+            check_time_zones(parameter.column, defaults)
         values = {parameter: values_of(parameter.attribute or "", rows) for parameter in compiled.assigned}
         for position, parameter in enumerate(compiled.conditions):
             is_key = position < len(keys[0])

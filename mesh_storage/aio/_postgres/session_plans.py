@@ -28,7 +28,7 @@ class AsyncPlanningContext(CopyingContext):
     _restore: Sequence[bytes] = ()
 
     def pre_exec(self) -> None:
-        super().pre_exec()  # type: ignore[no-untyped-call]
+        super().pre_exec()
         connection: Any = self.root_connection.connection.driver_connection
         table = self.execution_options.get(FORCES_PLAN) or (connection.is_flushing and self._find_flushed_table())
         if table:
