@@ -47,6 +47,13 @@ HIDDEN_TABLES = (
     "row-level security hides all rows of {} from this role, because no policy admits it. For each table, run as its "
     "owner: CREATE POLICY service ON ... TO your_role USING (true), or ALTER TABLE ... DISABLE ROW LEVEL SECURITY"
 )
+# A search_path with "$user" is PostgreSQL's default, or a provider's extension of it, so nobody has chosen a schema.
+_OVERLOOKED_SCHEMAS = """
+    WITH deployed AS (SELECT oid, relnamespace FROM pg_class WHERE relname = 'mesh_consensus_log' AND relkind = 'r')
+    SELECT nspname::text FROM deployed JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    WHERE strpos(current_setting('search_path'), '$user') > 0 AND current_schema() IS NOT NULL
+    AND NOT EXISTS (SELECT FROM deployed WHERE pg_table_is_visible(oid)) ORDER BY 1
+"""
 
 _Path: TypeAlias = Mapping[str, Mapping[str, int]]
 """Maps each schema on the `search_path` to the names and OIDs of its relations. Only relations that have the name of a
@@ -129,6 +136,20 @@ def _locate(connection: Connection) -> Location:
     if not {*GO_TABLES} <= library_entries.keys():
         return Location(namespace, library_entries, None, None, None)
     return _former(connection, path, namespace, library_entries)
+
+
+def reject_second_deployment(connection: Connection) -> None:
+    """Raise if an upgrade would create empty tables, only because the default `search_path` misses the existing ones.
+
+    Backups and maintenance with the same settings would then work on the empty tables.
+    """
+    if overlooked := column(connection, _OVERLOOKED_SCHEMAS):
+        current = value(connection, "SELECT current_schema()")
+        raise ConfigurationError(
+            f"mesh_storage is deployed in schema {overlooked[0]}, which is not on the search_path, so this upgrade "
+            f"would create empty tables in {current}; add the URL parameter {parameter(overlooked[0])}, or "
+            f"{parameter(current)} to deploy a separate set of tables"
+        )
 
 
 def describe_collisions(connection: Connection, location: Location, *, ignored: Collection[str] = ()) -> str | None:

@@ -26,7 +26,7 @@ ROLES = """
     CREATE ROLE anonymous LOGIN PASSWORD 'hush'
 """
 API = 'anon, authenticated, "Web User", visitors'
-APPLICATION_TABLES = {"alerts", "alembic_version", "sites", "sites_id_seq"}
+APPLICATION_TABLES = {"alerts", "sites", "sites_id_seq"}
 # Make a commit fail if it would leave an object open, which also catches a revision that commits midway.
 GUARD = """
     CREATE SCHEMA guard;
@@ -255,3 +255,12 @@ def test_health_can_be_pickled():
     )
     exposed = replace(result, exposed_to=("anon",))
     assert pickle.loads(pickle.dumps(exposed)) == exposed  # noqa: S301
+
+
+def test_upgrade_closes_the_version_table_that_an_earlier_release_left_open(url, tmp_path):
+    grant_by_default(url, "anon, app")
+    execute(
+        url, "CREATE TABLE alembic_version (version_num text PRIMARY KEY); INSERT INTO alembic_version VALUES ('a')"
+    )
+    upgrade_application(url, tmp_path)
+    assert "alembic_version" in tables_of(url, "app") - tables_of(url, "anon")

@@ -15,6 +15,7 @@ from alembic.config import Config
 from mesh_storage import MeshStorage, SchemaMismatchError, schema
 from mesh_storage.models import Base, table_names
 from tests.schema import legacy
+from tests.support.processes import python
 from tests.support.schema_helpers import execute, rows
 
 TARGETS = {
@@ -152,3 +153,67 @@ def test_autogenerate_ignores_the_version_tables_after_a_downgrade_to_base(mesh_
     execute(mesh_storage_url, "CREATE TABLE mesh_drawings (id integer)")
     said = compared(mesh_storage_url, tmp_path, "our Base")
     assert {*re.findall(r"'(\w+)', Table\('(\w+)'", said)} == {("remove_table", "mesh_drawings")}
+
+
+WITHOUT_IMPORT = """
+import sys
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from alembic.runtime.plugins import Plugin
+
+def compare_schemas(context, operations):
+    context.comparators.dispatch("schema", qualifier="postgresql")(context, operations, {None})
+
+Plugin("own.schemas").add_autogenerate_comparator(compare_schemas, "autogenerate", qualifier="postgresql")
+with sa.create_engine(sys.argv[1]).connect() as connection:
+    for plugins in (["alembic.autogenerate.*"], ["own.schemas", "alembic.autogenerate.tables"]):
+        context = MigrationContext.configure(connection, opts={"autogenerate_plugins": plugins})
+        print(*(table.name for _, table in compare_metadata(context, sa.MetaData())))
+"""
+
+
+def test_autogenerate_keeps_library_tables_without_an_import_and_with_a_replaced_plugin(mesh_storage_url):
+    execute(mesh_storage_url, "CREATE TABLE seeds ()")
+    assert python(WITHOUT_IMPORT, mesh_storage_url).split() == ["seeds", "seeds"]
+
+
+WITH_OWN_BASE = """
+import sys
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from mesh_storage import Node
+
+class Base(DeclarativeBase):
+    pass
+
+class Site(Base):
+    __tablename__ = "sites"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+class Gateway(Node):
+    site_id: Mapped[int | None] = mapped_column(sa.ForeignKey(Site.id, ondelete="SET NULL"), default=None)
+    owner: Mapped[str | None] = mapped_column(default=None)
+
+with sa.create_engine(sys.argv[1]).connect() as connection:
+    for kind, *_, item in compare_metadata(MigrationContext.configure(connection), Base.metadata):
+        print(kind, item.name)
+"""
+
+
+def test_autogenerate_compares_only_the_additions_of_a_subclass_with_any_base(mesh_storage_url):
+    execute(
+        mesh_storage_url,
+        "CREATE TABLE sites (id serial PRIMARY KEY)",
+        "ALTER TABLE nodes ADD site_id int REFERENCES sites, ADD of_later_release int UNIQUE",
+        "CREATE INDEX by_site ON nodes (site_id)",
+        "CREATE INDEX by_port ON nodes (port)",
+    )
+    assert sorted(python(WITH_OWN_BASE, mesh_storage_url).splitlines()) == [
+        "add_column owner",
+        "add_fk nodes_site_id_fkey",
+        "remove_fk nodes_site_id_fkey",
+        "remove_index by_site",
+    ]

@@ -103,3 +103,21 @@ def close_new_objects_sql(*, of_library: bool = True) -> str:
         END $do$
     """
     return " ".join(statement.split())  # An offline script repeats the statement before each commit.
+
+
+def close_table_sql(name: str) -> str:
+    """Return a statement that revokes all privileges of API roles on a table, if it exists and the role owns it."""
+    statement = f"""
+        DO $do$ DECLARE step text; BEGIN
+            IF NOT {MAY_EXIST} OR current_setting('transaction_read_only') = 'on' THEN RETURN; END IF;
+            FOR step IN
+                SELECT DISTINCT concat('REVOKE ALL ON ', oid::regclass, ' FROM ', grantee::regrole, ' CASCADE')
+                FROM pg_class, aclexplode(relacl)
+                WHERE oid = to_regclass({literals(name)}) AND pg_has_role(relowner, 'USAGE')
+                AND grantee <> relowner AND grantee IN ({API_ROLES})
+            LOOP
+                EXECUTE step;
+            END LOOP;
+        END $do$
+    """
+    return " ".join(statement.split())
