@@ -47,7 +47,7 @@ HIDDEN_TABLES = (
     "row-level security hides all rows of {} from this role, because no policy admits it. For each table, run as its "
     "owner: CREATE POLICY service ON ... TO your_role USING (true), or ALTER TABLE ... DISABLE ROW LEVEL SECURITY"
 )
-# A search_path with "$user" is PostgreSQL's default, or a provider's extension of it, so nobody has chosen a schema.
+# A search_path with "$user" is PostgreSQL's default, or a provider's extension of it, and not a choice of schema.
 _OVERLOOKED_SCHEMAS = """
     WITH deployed AS (SELECT oid, relnamespace FROM pg_class WHERE relname = 'mesh_consensus_log' AND relkind = 'r')
     SELECT nspname::text FROM deployed JOIN pg_namespace ON pg_namespace.oid = relnamespace

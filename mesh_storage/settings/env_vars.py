@@ -38,7 +38,7 @@ _OTHER_NAMES = {
     "MAX_CONNECTIONS": "POOL_SIZE",
     "max_connections": "pool_size",
 }
-"""What other programs call our settings."""
+"""The names that other programs use for our settings."""
 _SERVICE_ADDRESS = re.compile(r"\w+_PORT=(tcp|udp|sctp)://\S+:\d+")
 _KUBERNETES_VARIABLE = re.compile(
     r"\w+_(SERVICE_HOST=.*|SERVICE_PORT(_\w+)?=.*|PORT=(tcp|udp|sctp)://.*|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?=.*)",

@@ -74,7 +74,7 @@ class Project:
         path = self.directory / code.splitlines()[0].removeprefix("# ")
         path.parent.mkdir(exist_ok=True)
         existing = path.read_text() if path.exists() else ""
-        path.write_text(code + existing if path.name == "env.py" else existing + code)
+        path.write_text(existing + code)
 
     @contextmanager
     def running(self, module, **variables):
