@@ -194,8 +194,11 @@ class AsyncWatch:
             # Any size is possible, so only a long silence counts. It includes the server's sort of the keys.
             patience = math.inf if timeout is None else _TIMEOUT_FACTOR * timeout
             async with self.follower.begin(self._pool, _READING, patience) as transaction:
-                return await self._reader.read_into(spool, transaction, since)
-        if rows:
+                query, now = await self._reader.read_into(spool, transaction, since)
+            # A snapshot that has waited for a restore sees empty tables. A new one then raises `CompactedError`.
+            async with self.follower.begin(self._pool, options) as transaction:
+                await self._reader.read(transaction, now, 0)
+        elif rows:
             spool.append(rows)
         return query, now
 
