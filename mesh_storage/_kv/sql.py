@@ -15,7 +15,7 @@ _FOUND = f"key = :key AND {_LIVE}"
 _EXPECTED = f"{_FOUND} AND version = :expected_version"
 # Use `excluded.updated_at` as the current time, because Citus does not accept volatile functions in ON CONFLICT.
 _HAS_EXPIRED = "entry.expires_at <= excluded.updated_at"
-IS_LEASE = "(expires_at IS NOT NULL AND created_at = updated_at + interval '1 microsecond')"
+IS_LEASE = "(expires_at IS NOT NULL AND created_at - updated_at = interval '1 microsecond')"
 """The SQL condition that a state entry is a lease.
 
 A lease is marked by a creation time just after its update time. Unlike a column, that mark survives a renewal, but no

@@ -94,7 +94,7 @@ class AccessRules:
             if entry.owner == self._migrator and not self._keeps_migrator and not self._needs_owner(entry):
                 continue
             for statement in entry.list_owner_statements():
-                if (error := self._try(statement)) is None:
+                if (error := self._try(entry, statement)) is None:
                     continue
                 if self._needs_owner(entry):
                     raise ConfigurationError(
@@ -128,26 +128,26 @@ class AccessRules:
             if only_closing and not statement.endswith(b" FROM PUBLIC;"):
                 continue
             is_replaced = entry.owner == self._migrator and entry.owner in self._replaced_owners
-            error = self._try(_DEFAULTS_OF_ROLE.sub(rb"\1", statement) if is_replaced else statement)
+            error = self._try(entry, _DEFAULTS_OF_ROLE.sub(rb"\1", statement) if is_replaced else statement)
             if isinstance(error, psycopg.errors.UndefinedObject):
-                self._omitted.add(f"privileges, because {error.diag.message_primary}")
+                self._omitted.add(f"some privileges, because the {error.diag.message_primary}")
             elif error is not None:
                 self._omitted.add(f"privileges on {entry.name}, because of {error.diag.message_primary!r}")
 
     def warn_about_omissions(self) -> None:
         if omitted := sorted(self._omitted):
             logger.warning(
-                "the restore has left out %s; ask an administrator to add what is still needed",
+                "the restore has left out %s; an administrator should check whether these are already as needed",
                 "; ".join(omitted),
                 extra={"event": "restore", "left_out": omitted},
             )
 
-    def _try(self, statement: bytes) -> psycopg.Error | None:
+    def _try(self, entry: Entry, statement: bytes) -> psycopg.Error | None:
         """Execute a statement, and return its error if a role, an object or a privilege is missing."""
 
         def note_warning(notice: psycopg.errors.Diagnostic) -> None:
             if notice.sqlstate in _NOT_GRANTED_OR_REVOKED:
-                self._omitted.add(f"privileges, because {notice.message_primary}")
+                self._omitted.add(f"the privileges on {entry.name}, which only its owner can change")
 
         self._connection.add_notice_handler(note_warning)
         try:

@@ -29,6 +29,7 @@ def apply(connection: Driver, entry: Entry, *, is_empty: bool, is_trial: bool) -
     """
     own = {*rows(connection, _OWN_SETTINGS)}
     left_out: list[str] = []
+    refused: list[str] = []
     in_session: list[bytes] = []
     for setting in dump_script.DATABASE_SETTING.finditer(entry.sql):
         (role,) = dump_script.split_identifiers((setting["role"] or b"").decode()) or [""]
@@ -40,8 +41,18 @@ def apply(connection: Driver, entry: Entry, *, is_empty: bool, is_trial: bool) -
             in_session.append(setting["assignment"])
         if is_trial:
             continue
-        if not is_empty or not _store(connection, setting[0], described, is_of_role=bool(role)):
+        if not is_empty:
             left_out.append(described)
+        elif (error := _store(connection, setting[0])) is not None:
+            is_role_missing = bool(role) and isinstance(error, psycopg.errors.UndefinedObject)
+            (left_out if is_role_missing else refused).append(described)
+    if refused:
+        # A value may be a secret, so the message only says where to find it.
+        raise ConfigurationError(
+            f"this role cannot store these settings of the backup's database here: {', '.join(refused)}; {UNCHANGED}. "
+            "Restore as a superuser, or first let one run their statements, which are at the top of the output of "
+            "`pg_restore --create --schema-only --file=- BACKUP/dump`"
+        )
     if left_out:
         logger.warning(
             "the backup's database had settings that this one lacks: %s; set them with ALTER DATABASE or ALTER ROLE",
@@ -51,18 +62,11 @@ def apply(connection: Driver, entry: Entry, *, is_empty: bool, is_trial: bool) -
     return in_session
 
 
-def _store(connection: Driver, statement: bytes, described: str, *, is_of_role: bool) -> bool:
-    """Store one setting, or return False if its role is missing."""
+def _store(connection: Driver, statement: bytes) -> psycopg.Error | None:
+    """Store one setting, or return the reason why the server has refused it."""
     try:
         with connection.transaction():
             connection.execute(dump_script.rename_database(statement, connection.info.dbname))
     except (psycopg.ProgrammingError, psycopg.DataError) as error:
-        if is_of_role and isinstance(error, psycopg.errors.UndefinedObject):
-            return False
-        raise ConfigurationError(
-            f"the backup's database has the setting {described}, which this role cannot set here (SQLSTATE "
-            f"{error.sqlstate}); {UNCHANGED}. Restore as a superuser, or first give it a value with ALTER DATABASE or "
-            "ALTER ROLE IN DATABASE",
-            sqlstate=error.sqlstate,
-        ) from error
-    return True
+        return error
+    return None

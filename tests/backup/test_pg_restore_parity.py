@@ -121,7 +121,7 @@ def test_recovery_refuses_a_setting_that_its_role_may_not_store(create, role, tm
     backup.backup(source, tmp_path / "backup")
     execute(target, f'GRANT CREATE ON SCHEMA public TO "{role}"')
     as_role = f"{target}&options=-crole%3D{role.replace(' ', '%5C%20')}"
-    with pytest.raises(ConfigurationError, match="the setting default_transaction_isolation"):
+    with pytest.raises(ConfigurationError, match="database here: default_transaction_isolation;"):
         backup.restore(as_role, tmp_path / "backup")
 
 

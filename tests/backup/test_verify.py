@@ -152,9 +152,9 @@ def test_verify_requests_double_backup_size_and_logs_no_restore_event(
     asked: list[int] = []
     real = verifying.open_server
 
-    def note(settings: Settings, *, space: int) -> Server:
+    def note(settings: Settings, *, space: int, major: int) -> Server:
         asked.append(space)
-        return real(settings, space=space)
+        return real(settings, space=space, major=major)
 
     monkeypatch.setattr(verifying, "open_server", note)
     caplog.set_level(logging.INFO, "mesh_storage")

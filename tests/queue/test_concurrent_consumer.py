@@ -108,7 +108,7 @@ def test_idle_consumers_share_one_poll_query_and_wake_on_commit() -> None:
 
     with MeshStorage.open("memory:") as storage, ThreadPoolExecutor(4) as threads, ExitStack() as stack:
         stack.callback(stop.set)
-        storage.run(lambda uow: uow.state.put("leader", b"first"))
+        storage.run(lambda uow: uow.state.put("leader", b"first", ttl=600))
         mirror = stack.enter_context(storage.mirror("runtime_config", "nodes"))
         waiting = [threads.submit(storage.consume, name, lambda *_: handled.release(), stop=stop) for name in "bcd"]
         waiting.append(threads.submit(lead))

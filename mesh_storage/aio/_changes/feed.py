@@ -82,7 +82,8 @@ class AsyncFollower(AsyncSignal):
         The query is aborted when the watch should end, or when the server has sent nothing for `patience` seconds.
         """
         async with await pool.acquire(options) as transaction:
-            with transaction.connection.aborting_if(lambda silence: silence > patience or self.ending.is_due()):
+            connection = transaction.connection
+            with connection.aborting_if(lambda silence: silence > patience or self.ending.is_due()):
                 yield transaction
 
     def advance(self, reading: Reading) -> None:

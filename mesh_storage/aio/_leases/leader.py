@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import cast
@@ -153,5 +153,5 @@ class AsyncLeader:
 def _list_leaves(error: BaseException) -> list[BaseException]:
     if not isinstance(error, BaseExceptionGroup):
         return [error]
-    members = cast("Sequence[BaseException]", error.exceptions)
-    return [leaf for member in members for leaf in _list_leaves(member)]
+    group = cast("BaseExceptionGroup[BaseException]", error)  # type: ignore[redundant-cast, unused-ignore]
+    return [leaf for member in group.exceptions for leaf in _list_leaves(member)]

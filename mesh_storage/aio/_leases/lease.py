@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, closing
 from contextvars import Context, copy_context
 from datetime import datetime
-from functools import partial
 from typing import NamedTuple, Self
 from weakref import WeakMethod, ref
 
@@ -148,7 +147,10 @@ class AsyncLease:
             raise ConflictError(
                 f"the lease {self._name!r} belongs to the parent process; commit there, or acquire one after the fork"
             )
-        is_held = partial(run_in_context, self._context, self._is_held, term)
+
+        async def is_held() -> bool:
+            return await run_in_context(self._context, self._is_held, term)
+
         return Fence(self._name, term.token, term.note_refused_commit, is_held)
 
     async def __aenter__(self) -> Self:
