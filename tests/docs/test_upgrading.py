@@ -9,8 +9,6 @@ from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
-import sqlalchemy as sa
-from sqlalchemy.orm import DeclarativeBase, mapped_column
 
 from mesh_storage import InvalidInputError, Mesh, MeshStorage, Message, Node, schema
 from mesh_storage.testing import RouteFactory
@@ -66,7 +64,7 @@ def test_schema_check_finds_a_second_deployment(mesh_storage_url: str, raw: Conn
     assert run_check(raw, "Writes in the wrong place") == [("public",)]
     raw.execute("ALTER SCHEMA public RENAME TO renamed")
     raw.execute("CREATE SCHEMA public")
-    schema.upgrade(mesh_storage_url)
+    schema.upgrade(f"{mesh_storage_url}&options=-csearch_path%3Dpublic")
     assert set(run_check(raw, "Writes in the wrong place")) == {("public",), ("renamed",)}
 
 
@@ -81,25 +79,13 @@ def test_queue_check_lists_skipped_messages_until_they_are_queued(mesh_storage, 
     assert messages.backlog("b").due == 3
 
 
-def test_local_time_check_shows_the_offset_and_its_repair_removes_it(mesh_storage, raw):
+def test_local_time_check_shows_the_offset_and_its_repair_removes_it(raw):
     heading = "Local times that were stored as UTC"
     berlin = ZoneInfo("Europe/Berlin")
     times = [datetime(2026, 1, 15, tzinfo=UTC), datetime(2026, 7, 15, tzinfo=UTC), datetime.now(UTC)]
-
-    class Base(DeclarativeBase):
-        pass
-
-    class Reading(Base):
-        __tablename__ = "readings"
-        id = mapped_column(sa.Integer, primary_key=True)
-        created_at = mapped_column(
-            sa.DateTime(timezone=True), default=lambda: now.astimezone(berlin).replace(tzinfo=None)
-        )
-
-    with mesh_storage.begin() as uow:
-        Base.metadata.create_all(uow.session.connection())
-        for key, now in enumerate(times, start=40):  # noqa: B007 (the default reads the time)
-            uow.repository(Reading).add(Reading(id=key))
+    raw.execute("CREATE TABLE readings (id integer PRIMARY KEY, created_at timestamptz)")
+    for key, now in enumerate(times, start=40):  # This is what an earlier release stored for a naive default.
+        raw.execute("INSERT INTO readings VALUES (%s, %s)", [key, now.astimezone(berlin).replace(tzinfo=UTC)])
     ((offset,),) = run_check(raw, heading)
     assert abs(offset - berlin.utcoffset(times[-1].astimezone(berlin))) < timedelta(minutes=5)
 

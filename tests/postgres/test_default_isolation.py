@@ -172,7 +172,7 @@ def test_loss_of_a_lease_after_the_snapshot_fails_the_commit(storage: MeshStorag
     assert storage.routing_table.all() == {}
 
 
-def test_takeover_waits_for_a_fenced_commit_that_has_lost_its_second_connection(
+def test_takeover_waits_for_a_fenced_commit_whose_second_connection_is_free_again(
     storage: MeshStorage, admin: Admin
 ) -> None:
     wait = "BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NULL; END"
@@ -185,11 +185,8 @@ def test_takeover_waits_for_a_fenced_commit_that_has_lost_its_second_connection(
     with storage.lease("leader", b"a", ttl=60) as lease, ThreadPoolExecutor(2) as threads:
         committing = threads.submit(storage.run, lambda uow: uow.routing_table.put("a", 1), lease=lease, attempts=1)
         assert eventually(lambda: admin.execute(WAITING).rowcount == 1)
-        ended = admin.execute(
-            "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
-            " WHERE datname = current_database() AND state = 'idle in transaction'"
-        )
-        assert ended.rowcount == 1
+        holding = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'"
+        assert admin.execute(holding).rowcount == 0
         admin.execute("UPDATE mesh_state SET expires_at = now()")
         taking = threads.submit(storage.state.put, "leader", b"b", if_version=0)
         assert eventually(lambda: admin.execute(WAITING).rowcount == 2)

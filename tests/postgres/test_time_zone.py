@@ -21,7 +21,9 @@ class Payment(Base):
     __tablename__ = "payments"
 
     id: Mapped[int] = mapped_column(primary_key=True)
-    paid_at: Mapped[datetime] = mapped_column(sa.DateTime(timezone=True), default=lambda: datetime(2026, 3, 1, 12))  # noqa: DTZ001
+    paid_at: Mapped[datetime] = mapped_column(
+        sa.DateTime(timezone=True), default=sa.text("CAST('2026-03-01 12:00' AS timestamp)")
+    )
 
 
 def prepare(admin: Admin, zone: str) -> None:
