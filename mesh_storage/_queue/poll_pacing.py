@@ -12,8 +12,8 @@ INTERVAL_S = 0.1
 """The time between two polls without a notification, and therefore also the longest pause."""
 _PAUSE_PER_WAITER_S = 0.0001
 """A small fleet cannot fill a batch, so it gains nothing from a long pause, whatever keeps its process busy."""
-_IDLE_LOAD = 0.45
-_FULL_LOAD = 0.7
+_IDLE_LOAD = 0.55
+_FULL_LOAD = 0.75
 """Between these shares of a core, the pause grows from nothing to its limit."""
 _SAMPLE_S = 0.25
 _QUICK_POLL_S = 0.004

@@ -56,7 +56,7 @@ class AsyncPollSchedule:
         if self._notifier is not None:
             channels = choose_receiver_channels(receivers)
             self._wake = self._wake or for_other_threads(self.wake_timers)
-            self._notifier.listen(self, self._wake, channels, min(INTERVAL_S / 2, self._pacing.pause))
+            self._notifier.listen(self, self._wake, channels, self._pacing.pause / 2)
             if not self._notified_channels.isdisjoint(channels):
                 self._notified_channels -= channels
                 self.wake_timers(set())
