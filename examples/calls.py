@@ -281,6 +281,7 @@ def own_model(uow: UnitOfWork) -> None:
     assert devices.find(404) is None
     device.room = "cellar"
     device = devices.update(device)  # Writes the changes at once, instead of at the commit.
+    device = devices.patch(device.id, {"room": "attic"})
     print(devices.count(Device.room.is_(None)))
     print(devices.page(Device.serial.startswith("A"), order_by=Device.room.desc(), limit=20).items)
     print([device.serial for device in devices.stream(order_by=Device.serial)])

@@ -39,6 +39,12 @@ def locks[Method: Callable[..., Any]](method: Method) -> Method:
     return method
 
 
+def delegates[Method: Callable[..., Any]](method: Method) -> Method:
+    """Mark a method that calls another public method, which an application's own repository may have overridden."""
+    vars(method)["delegates"] = True
+    return method
+
+
 def autocommits[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a method that raises an error only before its write, or after a write that changed no row.
 

@@ -22,6 +22,10 @@ class MeshStorageError(Exception):
     """The server's SQLSTATE."""
     constraint: str | None = None
     """The violated constraint."""
+    field: str | None = None
+    """The rejected attribute or parameter, such as `Node.name`, if known. Commas separate those of a composite key."""
+    index: int | None = None
+    """The position of the rejected object in the argument of a call such as `add_many`, if known."""
     retryable: bool = False
     """Whether the same work may succeed if retried in a new unit of work."""
     committed: Committed = "no"
@@ -33,12 +37,14 @@ class MeshStorageError(Exception):
     def __init__(
         self,
         *args: object,
+        field: str | None = None,
         sqlstate: str | None = None,
         constraint: str | None = None,
         retryable: bool | None = None,
         committed: Committed = "no",
     ) -> None:
         super().__init__(*(args or (inspect.getdoc(type(self)),)))
+        self.field = field
         self.sqlstate = sqlstate
         self.constraint = constraint
         if retryable is not None:
@@ -97,17 +103,6 @@ class ConflictError(MeshStorageError):
 
 class InvalidInputError(MeshStorageError, ValueError):
     """A value cannot be stored as given."""
-
-    def __init__(
-        self,
-        *args: object,
-        field: str | None = None,
-        sqlstate: str | None = None,
-        constraint: str | None = None,
-    ) -> None:
-        super().__init__(*args, sqlstate=sqlstate, constraint=constraint)
-        self.field = field
-        """The name of the rejected field or parameter, if known."""
 
 
 class MissingReferenceError(MeshStorageError):

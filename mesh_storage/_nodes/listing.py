@@ -14,7 +14,7 @@ from sqlalchemy.sql.expression import Grouping
 
 from mesh_storage._mapping import pagination, validation
 from mesh_storage._mapping.column_codecs import internal
-from mesh_storage._mapping.criteria_cache import Bound, Rows
+from mesh_storage._mapping.criteria_cache import Bound, Rows, list_terms
 from mesh_storage._mapping.model_info import ForUpdate, ModelInfo, model_of
 from mesh_storage._mapping.pagination import LIMIT, KeysetPosition, Listing
 from mesh_storage._nodes.filters import NodeFilters
@@ -138,8 +138,17 @@ _ORDERS: dict[str, Any] = {
     "created": _time("nodes.created"),
     "last_seen": _time("greatest(by_id.updated_at, by_name.updated_at)"),
 }
+_REPORTED_AT = sa.Column(
+    sa.quoted_name("greatest(by_id.updated_at, by_name.updated_at)", quote=False), sa.DateTime(timezone=True)
+)
+_LAST_SEEN = {"last_seen": _REPORTED_AT, "-last_seen": _REPORTED_AT.desc()}
+"""The terms for a descending order, or for one with further terms. A node without a state sorts last in both."""
 _SCAN_LIMIT = sa.literal_column("10000", sa.Integer)
 _MICROSECOND = timedelta(microseconds=1)
+
+
+def _resolve_last_seen(order_by: object) -> list[Any]:
+    return [_LAST_SEEN.get(term, term) if isinstance(term, str) else term for term in list_terms(order_by)]
 
 
 def _is_after_id(condition: Any) -> bool:
@@ -238,8 +247,10 @@ class NodeListing[M](Listing[M]):
             column = COLUMN_FILTERS.get(name, NODES.columns["status"])
             matches = seek_expression if self._by_index and None not in allowed else operator.eq
             self.criteria.append(matches(column, allowed[0]) if len(allowed) == 1 else column.in_(allowed))
-        joined = self._join_last_seen(model.selected) if self._named == "last_seen" else selected
-        super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined, is_paged=is_paged)
+        terms = _ORDERS[self._named] if self._named else _resolve_last_seen(order_by)
+        self._needs_states = any(isinstance(term, str) and term in _LAST_SEEN for term in list_terms(order_by))
+        joined = self._join_last_seen(model.selected) if self._needs_states else selected
+        super().__init__(model, self.criteria, terms, joined, is_paged=is_paged)
         self._unfiltered_order = None if filters else self._order
         self._order = repr((self._named or self._order, filters))
 
@@ -283,7 +294,7 @@ class NodeListing[M](Listing[M]):
         return [self._mark(place), self._mark(place, self._unfiltered_order)]
 
     def _entities(self) -> Rows:
-        return self._join_last_seen(self.model.entities) if self._named == "last_seen" else self.model.entities
+        return self._join_last_seen(self.model.entities) if self._needs_states else self.model.entities
 
     def _join_last_seen(self, rows: Rows) -> Rows:
         return _join_unambiguous_states(rows, is_distributed=self._is_distributed)

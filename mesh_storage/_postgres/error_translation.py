@@ -30,9 +30,12 @@ from mesh_storage.errors import (
     UnavailableError,
 )
 from mesh_storage.models.base import Base, attribute_of, is_library_table
+from mesh_storage.models.constraints import find_constraint_columns, has_foreign_key
 
 QUOTED = re.compile(r'["«»„“].*["«»“”]', re.DOTALL)
 """Matches a value in straight quotes, curly double quotes or guillemets in a server error message."""
+KEY_DETAIL = re.compile(r"[^(]*\(([^()]+)\)=\((.*)\)", re.DOTALL)
+"""Matches the columns and the values in a DETAIL field such as `Key (site_id, name)=(1, hub) already exists`."""
 
 _BY_SQLSTATE: dict[str, type[MeshStorageError]] = {
     "23505": AlreadyExistsError,  # unique_violation
@@ -225,7 +228,7 @@ def connection_refused(error: Exception) -> tuple[MeshStorageError, Exception | 
 
 def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     sqlstate = error.sqlstate
-    (_, constraint) = _get_table_and_constraint(error)
+    (_, constraint) = get_table_and_constraint(error)
     if sqlstate is None:
         if isinstance(error, psycopg.OperationalError):
             return _connection_error(error)
@@ -262,9 +265,9 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     field = _field(error) if kind is InvalidInputError else None
     about = " of ".join(filter(None, [field, _describe_key(error)]))
     message = f"{about}: {message}" if about else message
-    if kind is InvalidInputError:
-        return InvalidInputError(message, field=field, sqlstate=sqlstate, constraint=constraint)
-    return kind(message, sqlstate=sqlstate, constraint=constraint)
+    if kind in (AlreadyExistsError, MissingReferenceError):
+        field = _find_key_field(error, is_unique=kind is AlreadyExistsError)
+    return kind(message, field=field, sqlstate=sqlstate, constraint=constraint)
 
 
 def _find_advice(error: psycopg.Error, sqlstate: str) -> str | None:
@@ -292,7 +295,7 @@ def _describe_key(error: psycopg.Error) -> str | None:
     the row's key. Values are included only for library columns, because the value of an application column may be a
     secret.
     """
-    table, _ = _get_table_and_constraint(error)
+    table, _ = get_table_and_constraint(error)
     detail = error.diag.message_detail or ""
     if table is None:
         return None
@@ -303,7 +306,7 @@ def _describe_key(error: psycopg.Error) -> str | None:
     is_about_table = error.sqlstate == _UNIQUE_VIOLATION or (
         error.sqlstate == _FOREIGN_KEY_VIOLATION and is_library_table(table)
     )
-    if is_about_table and (key := re.match(r"[^(]*\(([^()]+)\)=\((.*)\)", detail, re.DOTALL)):
+    if is_about_table and (key := KEY_DETAIL.match(detail)):
         columns = [column.strip('"') for column in key[1].split(", ")]
         if (table, columns) == ("nodes", ["mesh_id", "node_name"]):
             mesh_id, _, name = key[2].partition(", ")
@@ -318,7 +321,7 @@ def _field(error: psycopg.Error) -> str | None:
 
     The name is derived from the error's column name, or from a check constraint named `{table}_{column}_check`.
     """
-    (table, constraint) = _get_table_and_constraint(error)
+    (table, constraint) = get_table_and_constraint(error)
     column = error.diag.column_name
     # PostgreSQL names a check on several columns `{table}_check`, followed by a number if that name is taken.
     if not column and constraint and constraint.rstrip("0123456789") != f"{table}_check":
@@ -326,7 +329,24 @@ def _field(error: psycopg.Error) -> str | None:
     return table and column and (attribute_of(table, column) or column)
 
 
-def _get_table_and_constraint(error: psycopg.Error) -> tuple[str | None, str | None]:
+def _find_key_field(error: psycopg.Error, *, is_unique: bool) -> str | None:
+    """Return the attributes of the unique key or foreign key that a write has violated."""
+    table, constraint = get_table_and_constraint(error)
+    if table is None:
+        return None
+    # The constraint's name comes first, because the server omits the DETAIL field under row-level security.
+    columns = find_constraint_columns(table, constraint)
+    if not columns and (key := KEY_DETAIL.match(error.diag.message_detail or "")):
+        columns = [column.strip('"') for column in key[1].split(", ")]
+        # If a referenced row cannot be deleted, the DETAIL field has the columns of that other table.
+        if not is_unique and not has_foreign_key(table, columns):
+            return None
+    if (table, columns) == ("nodes", ["mesh_id", "node_name"]):
+        return "Node.name"
+    return ", ".join(attribute_of(table, column) or column for column in columns) or None
+
+
+def get_table_and_constraint(error: psycopg.Error) -> tuple[str | None, str | None]:
     """Return the table name and the constraint name from a server error.
 
     If the table is a Citus shard of a mapped table, the shard ID suffix is removed from both names.

@@ -2,6 +2,7 @@
 
 import builtins
 from collections.abc import AsyncGenerator, Iterable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -154,7 +155,12 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
             raise InvalidInputError(f"entries must be a mapping, not {type(entries).__name__}", field="entries")
         keys = self._statements.check_key.column(list(entries))
         keys.sort()
-        sent, stored = self._statements.check_values([entries[key] for key in keys], keys)
+        try:
+            sent, stored = self._statements.check_values([entries[key] for key in keys], keys)
+        except InvalidInputError as error:
+            if error.index is not None:  # It refers to the sorted keys.
+                error.index = [*entries].index(keys[error.index])
+            raise
         return {"key": keys, "value": sent}, stored
 
 
@@ -166,9 +172,15 @@ class AsyncVersionedRepository[M: Base](AsyncEntryRepository[M]):
     """Whether a listing without a prefix sorts in the database's collation instead."""
 
     @reads
-    async def page(self, prefix: str = "", *, after: str | None = None, limit: int = 100) -> Page[M]:
-        """Return up to `limit` (at most 10,000) entries whose key starts with `prefix`, after the cursor `after`."""
-        return await self._by_prefix(prefix).page(after, limit)
+    async def page(
+        self, prefix: str = "", *, after: str | None = None, limit: int = 100, total: bool = False
+    ) -> Page[M]:
+        """Return up to `limit` (at most 10,000) entries whose key starts with `prefix`, after the cursor `after`.
+
+        With `total=True`, `Page.total` is the number of entries on all pages.
+        """
+        page = await self._by_prefix(prefix).page(after, limit)
+        return replace(page, total=await self.count(prefix)) if validation.flag("total", total) else page
 
     @reads
     def stream(self, prefix: str = "", *, batch_size: int = 1000) -> AsyncGenerator[M]:

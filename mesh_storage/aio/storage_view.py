@@ -3,12 +3,13 @@
 from operator import attrgetter, methodcaller
 from typing import Any, cast, overload
 
-from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.repository_classes import is_library_repository
 from mesh_storage._postgres.transaction.options import Durability
 from mesh_storage._util.arguments import Duration
 from mesh_storage.aio import repositories
 from mesh_storage.aio._direct.call import Target
 from mesh_storage.aio._direct.executor import AsyncCallExecutor
+from mesh_storage.aio._direct.own_proxy import build_own_proxy
 from mesh_storage.aio._direct.proxy import proxy_class
 from mesh_storage.aio._leases.lease import AsyncLease
 from mesh_storage.aio.repositories import (
@@ -17,7 +18,7 @@ from mesh_storage.aio.repositories import (
     AsyncNodeRepository,
     AsyncRouteRepository,
 )
-from mesh_storage.aio.unit_of_work import repository_class
+from mesh_storage.aio.unit_of_work import choose_repository
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.infrastructure import MeshT, NodeT, RouteT
 
@@ -79,6 +80,8 @@ class AsyncStorageView:
         self._storage = storage  # A storage passes None, so that it does not refer to itself.
 
     @overload
+    def repository[R: AsyncModelRepository[Any]](self, model: type[R]) -> R: ...
+    @overload
     def repository(self, model: type[MeshT]) -> AsyncMeshRepository[MeshT]: ...
     @overload
     def repository(self, model: type[NodeT]) -> AsyncNodeRepository[NodeT]: ...
@@ -86,16 +89,21 @@ class AsyncStorageView:
     def repository(self, model: type[RouteT]) -> AsyncRouteRepository[RouteT]: ...
     @overload
     def repository[M](self, model: type[M]) -> AsyncModelRepository[M]: ...
-    def repository[M](self, model: type[M]) -> AsyncModelRepository[M]:
-        """Return the repository of any mapped class, for direct calls.
+    def repository(self, model: type[Any]) -> AsyncModelRepository[Any]:
+        """Return the repository of any mapped class, or your own repository class, for direct calls.
+
+        Each call of a method that you have added or overridden is one transaction, like `run`.
 
         Raises:
-            InvalidInputError: `model` is not a mapped class.
+            InvalidInputError: `model` is neither a mapped class nor a subclass of its repository.
         """
-        known = model_of(model)
-        kind: type = repository_class(known)
-        target = Target(known.table.name, known, methodcaller("repository", model), kind)
-        proxy: Any = proxy_class(kind)(self._storage or self, self._executor, target)
+        kind, known = choose_repository(model)
+        storage = self._storage or self
+        if is_library_repository(kind):
+            target = Target(known.table.name, known, methodcaller("repository", model), kind)
+            proxy: Any = proxy_class(kind)(storage, self._executor, target)
+        else:
+            proxy = build_own_proxy(model, storage, self._executor)
         return proxy  # type: ignore[no-any-return]
 
     def with_options(

@@ -33,7 +33,15 @@ from mesh_storage import (
     StateEntry,
     UnitOfWork,
 )
-from mesh_storage.aio import AsyncCached, AsyncLease, AsyncMeshStorage, AsyncMirror, AsyncUnitOfWork
+from mesh_storage.aio import (
+    AsyncCached,
+    AsyncLease,
+    AsyncMeshStorage,
+    AsyncMirror,
+    AsyncModelRepository,
+    AsyncNodeRepository,
+    AsyncUnitOfWork,
+)
 from mesh_storage.models import Base
 from mesh_storage.testing import MeshFactory, NodeFactory
 
@@ -219,3 +227,22 @@ def duration_settings() -> None:
     settings = Settings(lock_timeout=timedelta(seconds=3), replica_timeout=timedelta(seconds=1), pool_timeout=2)
     assert_type(settings.lock_timeout, float)
     Settings(lock_timeout="3 s")  # wrong
+
+
+class Alerts(AsyncModelRepository[Alert]):
+    async def newest(self) -> Alert | None:
+        assert_type(self.session, AsyncSession)
+        return await self.first(order_by="-id")
+
+
+class Gateways(AsyncNodeRepository[Node]):
+    async def count_lost(self) -> int:
+        return await self.count(lost=True)
+
+
+async def of_own_repositories(storage: AsyncMeshStorage, uow: AsyncUnitOfWork) -> None:
+    assert_type(await uow.repository(Alerts).newest(), Alert | None)
+    assert_type(await storage.repository(Gateways).count_lost(), int)
+    assert_type(await storage.repository(Alerts).patch(1, {"text": ""}, if_version=2), Alert)
+    assert_type((await uow.repository(Gateways).page(total=True)).total, int | None)
+    await uow.repository(Alerts).count_lost()  # wrong

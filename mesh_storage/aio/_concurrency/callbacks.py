@@ -16,10 +16,17 @@ def check_work(field: str, function: object) -> None:
     check_function(field, function, "a coroutine function (async def)")
 
 
+def is_awaited(function: Callable[..., object]) -> bool:
+    """Return whether this is a coroutine function, which may be decorated."""
+    return any(
+        is_function(inspect.iscoroutinefunction, candidate) for candidate in (function, inspect.unwrap(function))
+    )
+
+
 def check_handler(handle: Callable[..., object]) -> None:
     """Check that the handler is a coroutine function (possibly decorated) before any delivery is claimed."""
     check_work("handle", handle)
-    if not any(is_function(inspect.iscoroutinefunction, candidate) for candidate in (handle, inspect.unwrap(handle))):
+    if not is_awaited(handle):
         raise InvalidInputError("handle must be a coroutine function (async def)", field="handle")
     check_arguments("handle", handle, "uow", "delivery")
 

@@ -68,6 +68,27 @@ class AsyncFlushWriter[M]:
         async with self._copying([entity]) as (copied,):
             return await self._update_object(copied, is_precompiled=is_precompiled)
 
+    async def patch(self, entity: M, values: dict[str, Any]) -> None:
+        """Assign and write values. The caller has just read and locked the row of this object of the session."""
+        model = model_of(entity.__class__)
+        state = instance_state(entity)
+
+        def patch(session: AsyncJoinedSession) -> None:
+            session.flusher.flush_with([entity])
+            try:
+                for name, value in values.items():
+                    setattr(entity, name, value)
+                preparer_of(model).check_required(entity)
+                session.write([entity])
+            except Exception:
+                # If a validator rejects the second value, and the caller continues, the first must not be committed.
+                if not self._transaction.has_failed() and (assigned := [*originals_of(state)]):
+                    session.refresh(entity, assigned)
+                raise
+
+        with naming_field(self._transaction, model, [values]):
+            await self._write(patch)
+
     async def put(self, entities: list[M], by: Names, *, nulls_count: bool) -> list[M]:
         """Insert or update objects by a unique key, and return the session's objects for their rows."""
         async with self._copying(entities) as copies:

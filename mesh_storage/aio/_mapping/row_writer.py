@@ -121,8 +121,8 @@ class AsyncRowWriter[M]:
             raise
         return self._finish_put(put, entities, states)
 
-    async def update(self, entity: M) -> M | None:
-        """Write the changes of a detached object in a direct call."""
+    async def update(self, entity: M, *, is_locked: bool) -> M | None:
+        """Write the changes of a detached object in a direct call. If `is_locked`, the call has locked its row."""
         model = self._model
         preparer = self._preparer
         state = instance_state(entity)
@@ -135,13 +135,8 @@ class AsyncRowWriter[M]:
         key = state.identity or ()
         preparer.check_assigned(entity)
         preparer.check_required(entity)
-        rows = model.read(await self._transaction.fetch_all(*model.find_for_write.bound(model.key(key))))
-        if not rows:
-            raise model.not_found(key)
-        row = dict(zip(model.columns, rows[0], strict=True))
-        preparer.check_version(preparer.find_expected_version(entity), row)
-        if self._plain.columns.version is None and not changed.issuperset(detached_updates.list_differing(state, row)):
-            return None  # Another client has changed the row, so the object has to be read again.
+        if not is_locked and not await self._lock_unchanged(entity, changed):
+            return None
         if changed:
             if await self._may_return_stale_values():
                 return None
@@ -188,6 +183,20 @@ class AsyncRowWriter[M]:
             return False
         self._preparer.unset_omitted(entities)
         return new_objects.are_valid(self._plain, rows)
+
+    async def _lock_unchanged(self, entity: M, changed: frozenset[str]) -> bool:
+        """Lock an object's row. Return False if another client has changed it, and no version makes that a conflict."""
+        model = self._model
+        state = instance_state(entity)
+        key = state.identity or ()
+        rows = model.read(await self._transaction.fetch_all(*model.find_for_write.bound(model.key(key))))
+        if not rows:
+            raise model.not_found(key)
+        row = dict(zip(model.columns, rows[0], strict=True))
+        self._preparer.check_version(self._preparer.find_expected_version(entity), row)
+        if self._plain.columns.version is not None:
+            return True
+        return changed.issuperset(detached_updates.list_differing(state, row))
 
     async def _may_return_stale_values(self) -> bool:
         """Return whether an AFTER trigger may change a row after its UPDATE has returned a computed column."""

@@ -2,6 +2,7 @@
 
 import builtins
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
+from dataclasses import replace
 from operator import itemgetter
 from typing import Any
 
@@ -158,9 +159,13 @@ class AsyncKeyedRepository[M: Base](AsyncRepository[M]):
             raise NotFoundError(self._statements.name, key)
 
     @reads
-    async def page(self, *, after: str | None = None, limit: int = 100) -> Page[M]:
-        """Return up to `limit` (at most 10,000) entries in key order, starting after the cursor `after`."""
-        return await self._by_key().page(after, limit)
+    async def page(self, *, after: str | None = None, limit: int = 100, total: bool = False) -> Page[M]:
+        """Return up to `limit` (at most 10,000) entries in key order, starting after the cursor `after`.
+
+        With `total=True`, `Page.total` is the number of entries on all pages.
+        """
+        page = await self._by_key().page(after, limit)
+        return replace(page, total=await self.count()) if validation.flag("total", total) else page
 
     @reads
     def stream(self, *, batch_size: int = 1000) -> AsyncGenerator[M]:

@@ -20,7 +20,7 @@ from mesh_storage._adapters.sqlalchemy import EAGER
 from mesh_storage._mapping.column_codecs import ColumnCodec, is_sql
 from mesh_storage._mapping.criteria_cache import Bound, Criterion
 from mesh_storage._mapping.eager_loading import Related
-from mesh_storage._mapping.model_info import ForUpdate, ModelInfo
+from mesh_storage._mapping.model_info import ForUpdate, ModelInfo, RowLock
 from mesh_storage._mapping.pagination import KeysetPosition, Listing
 from mesh_storage._mapping.related_objects import list_cascade, list_members
 from mesh_storage._mapping.session import bulk
@@ -110,7 +110,7 @@ class AsyncSessionCalls[M]:
         self._model = model
 
     async def find(
-        self, key: Sequence[Any], _parameters: Parameters, load: Sequence[Any], for_update: ForUpdate
+        self, key: Sequence[Any], _parameters: Parameters, load: Sequence[Any], for_update: RowLock
     ) -> M | None:
         return await self._read(lambda reader: reader.find(key), load, for_update=for_update)
 
@@ -156,8 +156,8 @@ class AsyncSessionCalls[M]:
     async def find_keys(self, criteria: Sequence[Criterion]) -> Sequence[Row]:
         return await self._read(lambda reader: reader.select_matching(criteria, *self._model.key_attributes))
 
-    async def delete(self, key: Sequence[Any], *, cascade: bool, given: M | None) -> bool:
-        """Delete a row, and return whether it existed. `given` is the caller's object, whose version is compared."""
+    async def delete(self, key: Sequence[Any], *, cascade: bool, given: M | None, if_version: object) -> bool:
+        """Delete a row, and return whether it existed. It must have `if_version` and the version of `given`."""
         preparer = preparer_of(self._model)
 
         def delete(session: AsyncJoinedSession) -> bool:
@@ -181,6 +181,7 @@ class AsyncSessionCalls[M]:
             if entity is None:
                 return False
             preparer.check_version(expected, vars(entity))
+            preparer.check_version(if_version, vars(entity))
             if cascade:
                 reload_cascades(session, session.outdated, {instance_state(entity)}, only_outdated=False)
                 children = list_cascade({instance_state(entity)}) - {instance_state(entity)}
@@ -200,7 +201,7 @@ class AsyncSessionCalls[M]:
         return await self.write(delete)
 
     async def _read[T](
-        self, work: Callable[[Reader[M]], T], load: Sequence[Any] = (), *, for_update: ForUpdate = False
+        self, work: Callable[[Reader[M]], T], load: Sequence[Any] = (), *, for_update: RowLock = False
     ) -> T:
         session = session_of(self._transaction)
         if session.flusher.has_pending_changes() and self._transaction.failure is None:
@@ -250,7 +251,7 @@ class AsyncPrecompiledReader[M]:
         key: Sequence[Any],  # noqa: ARG002 - a Session needs the key as it was given
         parameters: Parameters,
         load: Sequence[Any],
-        for_update: ForUpdate,
+        for_update: RowLock,
     ) -> M | None:
         model = self._model
         query = model.find_locked(for_update) if for_update else model.find
@@ -306,16 +307,16 @@ class AsyncPrecompiledReader[M]:
     async def find_keys(self, criteria: Sequence[Criterion]) -> Sequence[Row]:
         return await self._transaction.fetch_all(*self._model.matching("keys", criteria))
 
-    def _build(self, model: ModelInfo[Any], rows: Sequence[Row], for_update: ForUpdate) -> Iterable[Any]:  # noqa: ARG002 - for subclasses
+    def _build(self, model: ModelInfo[Any], rows: Sequence[Row], for_update: RowLock) -> Iterable[Any]:  # noqa: ARG002 - for subclasses
         return model.load(rows)
 
-    async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: ForUpdate) -> list[M]:
+    async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: RowLock) -> list[M]:
         entities = [*self._model.load(rows)]
         if load and entities:
             await self._load_related(entities, load, for_update)
         return entities
 
-    async def _load_related(self, entities: list[M], load: Sequence[Any], for_update: ForUpdate) -> None:
+    async def _load_related(self, entities: list[M], load: Sequence[Any], for_update: RowLock) -> None:
         for relationship in load:
             loader = Related(self._model, relationship)
             query = loader.select(entities, is_distributed=self._transaction.pool.is_distributed)
@@ -330,7 +331,7 @@ class AsyncEntryReader[M](AsyncPrecompiledReader[M]):
 
     is_detached = False
 
-    async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: ForUpdate) -> list[M]:
+    async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: RowLock) -> list[M]:
         return [*map(self._transaction.objects.watch, await super()._load_objects(rows, load, for_update))]
 
 
@@ -348,12 +349,12 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
 
     is_detached = False
 
-    def _build(self, model: ModelInfo[Any], rows: Sequence[Row], for_update: ForUpdate) -> Iterable[Any]:
+    def _build(self, model: ModelInfo[Any], rows: Sequence[Row], for_update: RowLock) -> Iterable[Any]:
         return session_of(self._transaction).session_rows.join_loaded(
             model, model.load(rows), is_refresh=bool(for_update)
         )
 
-    async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: ForUpdate) -> list[M]:
+    async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: RowLock) -> list[M]:
         if not rows:
             return []
         session = session_of(self._transaction)

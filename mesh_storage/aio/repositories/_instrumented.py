@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
@@ -9,18 +10,33 @@ from functools import partial, update_wrapper
 from typing import Any
 
 from mesh_storage._postgres.observers import OperationObserver, UnitOfWorkObserver
+from mesh_storage.aio._concurrency.callbacks import is_awaited
+from mesh_storage.aio.repositories.consensus_log import AsyncConsensusLogRepository
 
 STREAMS = frozenset({"stream", "stream_dead", "stream_results", "subscribe", "with_state"})
 """The repository methods that return iterators."""
 
 
+def returns_iterator(name: str, method: Callable[..., object]) -> bool:
+    """Return whether a method is one of those, or a generator function of an application's own repository."""
+    function = inspect.unwrap(method)
+    return name in STREAMS or inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)
+
+
 class AsyncInstrumentedRepository:
     """Wraps a repository for one unit of work and records telemetry for its calls."""
 
+    _repository: Any
+    _name: str
+    _unit: UnitOfWorkObserver
+
     def __init__(self, repository: Any, name: str, unit: UnitOfWorkObserver) -> None:
-        self._repository = repository
-        self._name = name
-        self._unit = unit
+        vars(self).update(_repository=repository, _name=name, _unit=unit)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        """Pass an assignment on, because the methods of an application's own repository may read that attribute."""
+        vars(self).pop(name, None)
+        setattr(self._repository, name, value)
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -28,14 +44,17 @@ class AsyncInstrumentedRepository:
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._repository, name)
-        if name.startswith("_") or not callable(method):
+        if name.startswith("_") or not inspect.ismethod(method):
             return method
         # The `group` method runs no query. It returns another repository, which must be instrumented too.
-        if name == "group":
+        if name == "group" and isinstance(self._repository, AsyncConsensusLogRepository):
             return self._group
+        is_stream = returns_iterator(name, method)
+        if not is_stream and not is_awaited(method):
+            return method
         operation = self._unit.operation(self._name, name)
-        instrumented = partial(_stream if name in STREAMS else _call, self._unit, operation, method)
-        setattr(self, name, update_wrapper(instrumented, method))
+        instrumented = partial(_stream if is_stream else _call, self._unit, operation, method)
+        vars(self)[name] = update_wrapper(instrumented, method)
         return instrumented
 
     def _group(self, name: str) -> AsyncInstrumentedRepository:

@@ -20,6 +20,11 @@ def check_work(field: str, function: object) -> None:
         )
 
 
+def is_awaited(_function: Callable[..., object]) -> bool:
+    """Return True, because any function of the sync API may wait for the database."""
+    return True
+
+
 def check_handler(handle: Callable[..., object]) -> None:
     check_work("handle", handle)
     check_arguments("handle", handle, "uow", "delivery")

@@ -1,0 +1,1 @@
+"""Tests of own repositories, and of the calls that an admin API needs."""
