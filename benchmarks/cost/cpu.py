@@ -156,10 +156,8 @@ def _time_round(pipe: Connection, name: str, form: str) -> float:
     return float(pipe.recv())
 
 
-def measure(
-    api: str, calls: Collection[tuple[str, str]], release: Path, baseline: str | None = None
-) -> dict[tuple[str, str], tuple[float, float]]:
-    """Return the microseconds of each call and of the baseline, which defaults to that of the call's limit.
+def measure(api: str, calls: Collection[tuple[str, str]], release: Path) -> dict[tuple[str, str], tuple[float, float]]:
+    """Return the microseconds of each call and of the baseline of its limit.
 
     They alternate, and the fastest round counts.
     """
@@ -173,7 +171,7 @@ def measure(
         ours, theirs = pipes
         times = {}
         for name, form in calls:
-            other = baseline or CPU_LIMITS[name, form].baseline
+            other = CPU_LIMITS[name, form].baseline
             peer = (theirs, name, form) if other == PREVIOUS_VERSION else (ours, name, other)
             _warm_up, *rounds = ((_time_round(ours, name, form), _time_round(*peer)) for _ in range(ROUNDS + 1))
             times[name, form] = min(own for own, _ in rounds), min(other for _, other in rounds)

@@ -25,7 +25,6 @@ import pytest
 import benchmarks.workloads
 from benchmarks import __main__ as command
 from benchmarks import disk, page, readme
-from benchmarks.cost import release
 from benchmarks.fleet import report as fleet_report
 from benchmarks.harness.database import durable_database
 from benchmarks.harness.latency_proxy import HOST, latency_proxy
@@ -145,9 +144,8 @@ def test_page_command_merges_a_partial_run(page_copy, tmp_path):
 
 
 def test_all_recorded_results_describe_the_version_that_the_performance_page_names():
-    text = release.PAGE.read_text()
-    (baseline,) = re.findall(r"Relative to (\d+\.\d+\.\d+)", text)
-    named = set(re.findall(r"\b\d+\.\d+\.\d+\b", text)) - {baseline}
+    text = (ROOT / "docs/performance.md").read_text()
+    named = set(re.findall(r"\b\d+\.\d+\.\d+\b", text))
     assert named == {Report.from_json(page.RESULTS.read_text()).version}
     assert named == {json.loads(findings.RESULTS.read_text())["version"]}
     assert named == {result.version for result in fleet_report.load(readme.FLEET_RESULTS)}
