@@ -66,6 +66,7 @@ def test_application_sql_has_the_usual_settings_on_a_worker(storage):
 
 
 def test_maintain_deletes_more_messages_with_one_id_than_fit_in_a_step(storage, monkeypatch):
+    storage.maintain(messages_older_than=0)  # Earlier tests have left their messages in this database.
     monkeypatch.setattr(maintenance_sql, "STEP", 4)
     for number in range(15):
         old = message(unique(), "shared")
