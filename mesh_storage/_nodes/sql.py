@@ -189,15 +189,14 @@ MESH_CASCADE = CascadeLocks(
 )
 LOCK_NAMES = Statement(
     """
-    SELECT pg_advisory_xact_lock_shared(hashtext('mesh_storage.names'), bucket),
-        pg_advisory_xact_lock(hashtext('mesh_storage.names') # CAST(CAST('nodes' AS regclass) AS integer), bucket)
+    SELECT pg_advisory_xact_lock(hashtext('mesh_storage.names') # CAST(CAST('nodes' AS regclass) AS integer), bucket)
     FROM (SELECT DISTINCT hashtext(name) & 255 AS bucket FROM unnest(:name) AS name ORDER BY 1) AS buckets
     """,
     name="text[]",
 )
 """Locks names instead of their nodes. They share 256 locks, so that a transaction cannot fill the lock table.
 
-Each schema has its own locks. The shared ones keep out 0.10.5, which takes them exclusively for all schemas.
+Each schema has its own locks.
 """
 CHECK_NAMESAKES = Statement(
     f"""

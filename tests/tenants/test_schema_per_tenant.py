@@ -50,9 +50,9 @@ def test_tenants_do_not_wait_for_each_others_names_or_imports(tenants, tmp_path)
 
 @pytest.mark.parametrize("count", [1, 300])
 def test_put_by_name_waits_for_the_previous_release(mesh_storage_url, raw, count):
-    table = crc32(b"nodes") >> 1
+    ((table,),) = raw.execute("SELECT 'nodes'::regclass::integer")
     with opened(mesh_storage_url, lock_timeout=0.1) as storage, raw.transaction():
-        raw.execute("SELECT pg_advisory_xact_lock_shared(%s, 0)", [table])
+        raw.execute("SELECT pg_advisory_xact_lock_shared(%s::integer, 0)", [table])
         raw.execute("SELECT pg_advisory_xact_lock(%s, %s)", [table, crc32(b"'gw-0'") >> 1])
         with pytest.raises(StorageTimeoutError), storage.begin() as uow:
             put_nodes(uow.nodes, count)
