@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import signal
-import threading
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
-from contextlib import ExitStack, contextmanager
-from functools import partial
-from types import FrameType
+from contextlib import contextmanager
 from typing import Any
 
 from mesh_storage._queue.types import LEASE, Delivery
-from mesh_storage._util import gc_pacing
 from mesh_storage._util.arguments import Duration
+from mesh_storage._util.signals import announce_shutdown
 from mesh_storage.aio import AsyncMeshStorage, AsyncStorageView
 from mesh_storage.aio._concurrency.primitives import run_to_end
 from mesh_storage.aio._queue.long_polls import release
@@ -131,17 +127,5 @@ def end_polls_on_signal(storage: AsyncMeshStorage) -> Generator[None]:
     The signal also pauses the garbage collector for 10 s, because collections would delay the closing of thousands of
     connections by several seconds.
     """
-    loop = asyncio.get_running_loop()
-
-    def handle(previous: Callable[[int, FrameType | None], object], number: int, frame: FrameType | None) -> None:
-        loop.call_soon_threadsafe(gc_pacing.pause_for_shutdown)
-        loop.call_soon_threadsafe(storage.end_long_polls)
-        previous(number, frame)
-
-    with ExitStack() as handlers:
-        for number in (signal.SIGINT, signal.SIGTERM):
-            # Without a handler, the signal is ignored or ends the process at once.
-            if callable(previous := signal.getsignal(number)) and threading.current_thread() is threading.main_thread():
-                signal.signal(number, partial(handle, previous))
-                handlers.callback(signal.signal, number, previous)
+    with announce_shutdown(storage.end_long_polls):
         yield

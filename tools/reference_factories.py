@@ -17,7 +17,8 @@ LEGEND = (
 def format_defaults(factory: Any) -> str:
     """Return a sentence with the values that a factory gives its objects."""
     first, second = (vars(factory.stub(__sequence=number)) for number in (0, 1))
-    defaults = [f"`{name}` is {_describe_default(first[name], second[name])}" for name in factory._meta.declarations]
+    names = [name for name in factory._meta.declarations if name in first]
+    defaults = [f"`{name}` is {_describe_default(first[name], second[name])}" for name in names]
     return f"By default, {'; '.join(defaults)}."
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import traceback
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeAlias
@@ -43,6 +44,16 @@ def check_stop(stop: Stop | None) -> Stop | None:
     return stop
 
 
+DEFAULT_STOP: ContextVar[Callable[[], Stop] | None] = ContextVar("mesh_storage default stop", default=None)
+"""Provides the `stop` of the consumers, periodic tasks and leaders in a thread that `fastapi.lifespan` has started."""
+
+
+def choose_stop(stop: Stop | None) -> Stop | None:
+    if stop is None and (provide := DEFAULT_STOP.get()) is not None:
+        return provide()
+    return check_stop(stop)
+
+
 class ConsumeOptions:
     """The validated arguments of `consume` or `consume_batches`."""
 
@@ -69,7 +80,7 @@ class ConsumeOptions:
         """The largest number of deliveries in one call of the handler."""
         self.concurrency = validation.integer("concurrency", concurrency, 1, MAX_ROWS)
         self.max_attempts = validation.integer("max_attempts", max_attempts, 1, MAX_ATTEMPTS)
-        self.stop = check_stop(stop)
+        self.stop = choose_stop(stop)
         first, *others = self.receivers
         self.title = f"{first} and {len(others)} more" if others else first
         """A short description of the consumer's receivers, for log messages."""

@@ -15,7 +15,7 @@ REQUESTS = 250
 
 
 def test_documented_dependency_serves_a_burst_of_requests() -> None:
-    (block,) = [block for block in RUNNABLE if block.document == "fastapi.md"]
+    block = next(block for block in RUNNABLE if block.document == "fastapi.md")
     names: dict[str, Any] = {"__name__": "document"}
     exec(compile(block.text, block.document, "exec"), names)  # noqa: S102
 

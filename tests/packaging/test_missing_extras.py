@@ -40,3 +40,14 @@ def test_testing_module_names_its_missing_extra():
     program = "import sys; sys.modules['factory'] = None; import mesh_storage.testing"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert describe_extra("testing") in result.stderr
+
+
+def test_fastapi_module_names_its_missing_extra():
+    program = "import sys; sys.modules['fastapi'] = None; from mesh_storage import *; import mesh_storage.fastapi"
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert describe_extra("fastapi") in result.stderr
+
+
+def test_fastapi_module_does_not_need_the_async_extra():
+    program = "import sys; sys.modules['greenlet'] = None; import mesh_storage.fastapi"
+    subprocess.run([sys.executable, "-c", program], check=True)

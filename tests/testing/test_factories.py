@@ -59,3 +59,22 @@ def test_node_of_a_route_is_chosen_with_an_object(storage):
     with storage.begin() as uow:
         route = RouteFactory.create(uow=uow, source=NodeFactory.build(name="hub"))
     assert (storage.nodes.get(route.source_node_id).name, storage.nodes.count()) == ("hub", 2)
+
+
+def test_node_of_a_route_is_chosen_with_attributes(storage):
+    with storage.begin() as uow:
+        route = RouteFactory.create(uow=uow, source__name="hub", target__port=80)
+        other = RouteFactory.create(uow=uow, source_node_id=route.source_node_id, target__name="edge")
+    assert (route.source.name, storage.nodes.get(route.target_node_id).port) == ("hub", 80)
+    assert (storage.nodes.get(other.target_node_id).name, storage.nodes.count()) == ("edge", 3)
+    built = RouteFactory.build(source__name="hub")
+    assert (built.source.name, built.source.id) == ("hub", built.source_node_id)
+
+
+def test_node_of_a_route_is_chosen_with_attributes_under_asyncio(mesh_storage_url):
+    async def main():
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage, storage.begin() as uow:
+            route = await RouteFactory.create(uow=uow, source__name="hub")
+            assert (await uow.nodes.get(route.source_node_id)).name == "hub"
+
+    asyncio.run(main())

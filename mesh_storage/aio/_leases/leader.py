@@ -11,7 +11,7 @@ from typing import cast
 
 from mesh_storage._kv.leader_threads import RunningWork
 from mesh_storage._kv.timing import CampaignStoppedError
-from mesh_storage._queue.handlers import Stop, check_stop, find_raise_location
+from mesh_storage._queue.handlers import Stop, choose_stop, find_raise_location
 from mesh_storage._util.arguments import CENTURY_S, Duration, check_arguments, check_done, check_seconds
 from mesh_storage._util.backoff import Backoff
 from mesh_storage._util.clock import now
@@ -55,7 +55,7 @@ class AsyncLeader:
         check_work("work", work)
         check_arguments("work", work, "lease")
         self._work = work
-        self._stop = check_stop(stop)
+        self._stop = choose_stop(stop)
         self._has_ended = False
         self._name = name
         self._lease = self._create_lease()  # This validates the arguments.

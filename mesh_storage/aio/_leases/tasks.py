@@ -16,7 +16,7 @@ from mesh_storage._postgres.statement import Statement
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import LogThrottle, track_task
-from mesh_storage._queue.handlers import Stop, check_stop, find_raise_location, is_from_application
+from mesh_storage._queue.handlers import Stop, choose_stop, find_raise_location, is_from_application
 from mesh_storage._util.arguments import YEAR_S, Duration, check_arguments, check_done, check_seconds
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep
 from mesh_storage.aio._concurrency.callbacks import call_handler, call_work, check_work
@@ -82,7 +82,7 @@ class AsyncTaskLoop:
         check_work("work", work)
         check_arguments("work", work, "uow")
         self._work = work
-        self._stop = check_stop(stop)
+        self._stop = choose_stop(stop)
         self._has_ended = False
         self._outage = track_task(self._name)
 

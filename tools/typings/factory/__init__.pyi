@@ -2,15 +2,6 @@
 from collections.abc import Callable
 from typing import Any
 
-class Factory[T]:
-    _meta: Any
-    @classmethod
-    def build(cls, **kwargs: Any) -> T: ...
-    @classmethod
-    def create(cls, *, uow: Any, **kwargs: Any) -> Any: ...
-    @classmethod
-    def build_batch(cls, size: int, **kwargs: Any) -> list[T]: ...
-
 # Each declaration is typed as the value that it generates, so factory attributes have the types of their values.
 def Sequence[T](function: Callable[[int], T]) -> T: ...  # noqa: N802 - factory_boy's name
 def LazyFunction[T](function: Callable[[], T]) -> T: ...  # noqa: N802 - factory_boy's name
