@@ -18,7 +18,7 @@ def serve(url: str, plan: Plan, port: int) -> None:
     """Serve until SIGTERM. The benchmark adds the telemetry, periodic tasks and `gc.freeze()` of its HTTP service."""
     os.environ["OPERATOR_KEY"] = OPERATOR_KEY
     with patch.object(AsyncMeshStorage, "open", partial(AsyncMeshStorage.open, url, telemetry=enable_features(plan))):
-        service, *_ = [manual.import_example(name) for name in ("service", "secured", "push")]
+        service, secured, _ = [manual.import_example(name) for name in ("service", "secured", "push")]
     monitor = partial(run_periodic_tasks, service.storage, LibraryService(service.storage, plan), plan, [""])
-    with patch.object(service, "monitor_nodes", monitor):
-        manual.run_uvicorn("push", plan, port)
+    secured.tasks[secured.tasks.index(service.monitor_nodes)] = monitor
+    manual.run_uvicorn("push", plan, port)

@@ -1,6 +1,6 @@
 """Serve long polls from Django, which has no lifespan, by mounting it in a Starlette application.
 
-In an existing project, `lifespan` and `app` belong in asgi.py, with a copy of `report_cancellation`. Add a view that
+In an existing project, `storage` and `app` belong in asgi.py, with a copy of `report_cancellation`. Add a view that
 acknowledges each receipt, or the command is delivered again.
 
 The view can use a plain `claim`, because Django 5 and later cancel a view when its client disconnects. Django does not
@@ -9,7 +9,6 @@ cancel a view at the shutdown's time limit, so that view continues after its sta
 
 import random
 import time
-from contextlib import asynccontextmanager
 
 from django.conf import settings
 from django.core.asgi import get_asgi_application
@@ -19,8 +18,8 @@ from service import report_cancellation
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from mesh_storage import asgi
 from mesh_storage.aio import AsyncMeshStorage
+from mesh_storage.fastapi import lifespan
 
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["127.0.0.1"])
 storage = AsyncMeshStorage.open(lazy=True)
@@ -40,12 +39,5 @@ async def claim_commands(request, device):
 urlpatterns = [path("devices/<device>/commands/claim", claim_commands)]
 
 
-@asynccontextmanager
-async def lifespan(app):
-    async with storage:
-        with asgi.end_polls_on_signal(storage):
-            yield
-
-
-app = Starlette(routes=[Mount("", get_asgi_application())], lifespan=lifespan)
+app = Starlette(routes=[Mount("", get_asgi_application())], lifespan=lifespan(storage))
 app.add_middleware(report_cancellation)

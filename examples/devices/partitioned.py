@@ -8,7 +8,7 @@ the old token can still receive commands, and displace the new token's socket.
 import asyncio
 import secrets
 import time
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 
 import push
 import secured
@@ -16,6 +16,7 @@ import service
 from fastapi import Depends, FastAPI
 
 from mesh_storage import MeshStorageError, partition
+from mesh_storage.fastapi import handle_errors
 
 SHARDS = 4
 CACHE_S = 60
@@ -49,14 +50,9 @@ async def refresh_tokens():
                         del cache[device]
 
 
-@asynccontextmanager
-async def lifespan(app):
-    refreshing = asyncio.create_task(refresh_tokens())
-    yield
-    refreshing.cancel()
-
-
-app = FastAPI(lifespan=lifespan, exception_handlers=push.app.exception_handlers)
+secured.tasks.append(refresh_tokens)
+app = FastAPI()  # gets its lifespan with the router of push.py
+handle_errors(app)
 app.state.check_token = check_cached_token
 app.add_middleware(service.report_cancellation)
 

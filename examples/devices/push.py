@@ -38,10 +38,11 @@ import logging
 import math
 import random
 import time
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from typing import Literal
 
-from fastapi import APIRouter, HTTPException, WebSocket, WebSocketDisconnect
+import secured
+from fastapi import HTTPException, WebSocket, WebSocketDisconnect
 from pydantic import BaseModel, Field
 from secured import app, authenticate_device, storage
 
@@ -87,16 +88,6 @@ async def follow_connections():
         except MeshStorageError as error:
             logging.warning("restarting the watch of the connections: %s", error)
         await asyncio.sleep(1)
-
-
-@asynccontextmanager
-async def lifespan(app):
-    following = asyncio.create_task(follow_connections())
-    yield
-    following.cancel()
-
-
-sockets = APIRouter(lifespan=lifespan)
 
 
 class Frame(BaseModel, extra="forbid"):
@@ -179,7 +170,7 @@ class DeviceConnection:
         await self.send(type="stored", id=frame.id)
 
 
-@sockets.websocket("/devices/{device}/socket")
+@app.websocket("/devices/{device}/socket")
 async def serve_device(socket: WebSocket, device: str):
     connection = DeviceConnection(socket, device)
     closing = 1013, "try again later"
@@ -213,4 +204,4 @@ async def serve_device(socket: WebSocket, device: str):
                 await socket.close(*closing)
 
 
-app.include_router(sockets)
+secured.tasks.append(follow_connections)

@@ -12,11 +12,12 @@ from contextlib import asynccontextmanager
 
 import service
 from fastapi import Depends, FastAPI, HTTPException, Request
-from service import devices, operators, report_error, storage
+from service import devices, operators, storage
 from sqlalchemy import ForeignKey, text
 from sqlalchemy.orm import Mapped, mapped_column
 
-from mesh_storage import MeshStorageError, Node
+from mesh_storage import Node
+from mesh_storage.fastapi import handle_errors, lifespan
 from mesh_storage.models import Base
 
 
@@ -29,6 +30,7 @@ class NodeToken(Base):
 
 tokens = storage.repository(NodeToken)
 operator_key = os.environ["OPERATOR_KEY"]
+tasks = [service.monitor_nodes]
 
 
 def hash_token(token):
@@ -57,15 +59,16 @@ async def authenticate_operator(request: Request):
 
 
 @asynccontextmanager
-async def lifespan(app):
+async def start(app):
     async with storage.begin() as uow:  # in production, create the table in a migration
         await uow.session.execute(text("SELECT pg_advisory_xact_lock(1)"))  # other processes may be starting too
         await (await uow.session.connection()).run_sync(NodeToken.__table__.create, checkfirst=True)
-    async with service.lifespan(app):
+    async with lifespan(storage, *tasks)(app):
         yield
 
 
-app = FastAPI(lifespan=lifespan, exception_handlers={MeshStorageError: report_error})
+app = FastAPI(lifespan=start)
+handle_errors(app)
 app.state.check_token = check_token
 app.add_middleware(service.report_cancellation)
 app.include_router(devices, dependencies=[Depends(authenticate_device)])

@@ -11,17 +11,15 @@ is cancelled, and `report_cancellation` answers it with status 503 instead of 50
 """
 
 import asyncio
-import logging
 import random
-import signal
 import time
-from contextlib import asynccontextmanager
 
 from fastapi import APIRouter, FastAPI, HTTPException, Request, Response
 from ulid import ULID
 
-from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorageError, Message, asgi
+from mesh_storage import Message, asgi
 from mesh_storage.aio import AsyncMeshStorage
+from mesh_storage.fastapi import handle_errors, lifespan
 
 WAIT_RANGE_S = 20, 30  # polls that begin together, as after a restart, then end at different times
 
@@ -36,29 +34,7 @@ async def find_lost_nodes(uow):
 
 
 async def monitor_nodes():
-    try:
-        await storage.every("lost-nodes", 10, find_lost_nodes, grace=90)
-    except MeshStorageError:  # not an outage, but for example a missing privilege
-        logging.exception("stopping the service")
-        signal.raise_signal(signal.SIGTERM)
-
-
-@asynccontextmanager
-async def lifespan(app):
-    async with storage, asyncio.TaskGroup() as tasks:
-        monitor = tasks.create_task(monitor_nodes())
-        with asgi.end_polls_on_signal(storage):
-            yield
-        monitor.cancel()
-
-
-async def report_error(request, error):
-    if isinstance(error, InvalidInputError):
-        return Response("invalid request", 422)
-    if isinstance(error, (AlreadyExistsError, ConflictError)):  # for example, the device's lease has expired
-        return Response("conflict", 409)
-    logging.warning("a request failed: %s", error)
-    return Response("temporarily unavailable", 503, {"Retry-After": "1"})
+    await storage.every("lost-nodes", 10, find_lost_nodes, grace=90)
 
 
 def report_cancellation(app):
@@ -128,7 +104,8 @@ async def report_state(device: str, state: dict):
     await storage.node_states.merge(device, state)
 
 
-app = FastAPI(lifespan=lifespan, exception_handlers={MeshStorageError: report_error})
+app = FastAPI(lifespan=lifespan(storage, monitor_nodes))
+handle_errors(app)
 app.add_middleware(report_cancellation)
 app.include_router(devices)
 app.include_router(operators)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
-import os
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -20,8 +19,8 @@ import uvicorn
 # The examples import each other as top-level modules, also under `python -m examples.service`.
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from service.app import create_app
-from service.background import running
+from service.app import app
+from service.background import tasks
 from service.play import play
 
 
@@ -32,20 +31,11 @@ async def main() -> int:
     parser.add_argument("--play", action="store_true", help="simulate the nodes of a network")
     given = parser.parse_args()
     logging.basicConfig(format="%(levelname)s: %(name)s: %(message)s")
-    os.environ.setdefault("MESH_STORAGE_URL", "memory:")
-    failed = asyncio.Event()
-
-    def end() -> None:
-        failed.set()
-        server.should_exit = True
-
-    # After a failed background task, no signal ends the long polls, so the shutdown timeout cancels them.
-    config = uvicorn.Config(create_app(on_failure=end), port=given.port, access_log=False, timeout_graceful_shutdown=3)
-    server = uvicorn.Server(config)
-    acting = [act(server, f"http://127.0.0.1:{given.port}")] if given.play else []
-    async with running(*acting, on_failure=end):
-        await server.serve()
-    return int(failed.is_set() or not server.started)
+    server = uvicorn.Server(uvicorn.Config(app, port=given.port, access_log=False, timeout_graceful_shutdown=3))
+    if given.play:
+        tasks.append(lambda: act(server, f"http://127.0.0.1:{given.port}"))
+    await server.serve()
+    return int(not server.started)
 
 
 async def act(server: uvicorn.Server, url: str) -> None:

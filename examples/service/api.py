@@ -10,9 +10,11 @@ from fastapi import APIRouter, Body, Depends, HTTPException, Query, Request, Res
 from pydantic import BaseModel, Field
 
 from mesh_storage import JSON, Mesh, Message, Node, Route, asgi
-from mesh_storage.aio import AsyncMeshStorage, AsyncMirror
+from mesh_storage.aio import AsyncUnitOfWork
+from mesh_storage.fastapi import unit_of_work
 from service import arrivals
 from service.background import PREFIX
+from service.database import routing_table, storage
 from service.overview import overview
 from service.routing import DOWN, LONGEST_LATENCY_MS, UP, follow, table_key
 
@@ -22,23 +24,10 @@ _PAGE_SIZE = 8
 """The page size for listings, chosen so that all lists fit on the status page."""
 
 
-def the_storage(request: Request) -> AsyncMeshStorage:
-    """Return the application's storage."""
-    storage: AsyncMeshStorage = request.app.state.storage
-    return storage
+Unit = Annotated[AsyncUnitOfWork, unit_of_work(storage)]
 
 
-def the_routing_table(request: Request) -> AsyncMirror:
-    """Return the in-memory mirror of the routing table."""
-    table: AsyncMirror = request.app.state.routing_table
-    return table
-
-
-Storage = Annotated[AsyncMeshStorage, Depends(the_storage)]
-RoutingTable = Annotated[AsyncMirror, Depends(the_routing_table)]
-
-
-async def known_node_id(node_id: str, storage: Storage) -> str:
+async def known_node_id(node_id: str) -> str:
     """Return the node id from the request's path. An unknown id gives a 404 response."""
     return (await storage.nodes.get(node_id)).id
 
@@ -73,16 +62,15 @@ class NewMessage(BaseModel):
 
 
 @router.post("/meshes", status_code=status.HTTP_201_CREATED)
-async def create_mesh(new: NewMesh, storage: Storage) -> str:
+async def create_mesh(new: NewMesh, uow: Unit) -> str:
     """Create a mesh that nodes can join with the given key, and return its id."""
-    async with storage.begin() as uow:
-        mesh = await uow.meshes.add(Mesh(name=new.name, allow_join=True))
-        await uow.meshes.set_join_key(mesh.id, new.join_key)
-        return mesh.id
+    mesh = await uow.meshes.add(Mesh(name=new.name, allow_join=True))
+    await uow.meshes.set_join_key(mesh.id, new.join_key)
+    return mesh.id
 
 
 @router.post("/nodes", status_code=status.HTTP_201_CREATED)
-async def join(joining: Joining, storage: Storage) -> str:
+async def join(joining: Joining) -> str:
     """Add a node to a mesh and return its id. A node that rejoins under the same name keeps its id."""
     mesh = await storage.meshes.get_by_name(joining.mesh)
     if not await storage.meshes.admits(mesh.id, joining.join_key):
@@ -92,7 +80,7 @@ async def join(joining: Joining, storage: Storage) -> str:
 
 
 @router.get("/nodes")
-async def find_nodes(storage: Storage, name: str = "", after: str | None = None) -> dict[str, Any]:
+async def find_nodes(name: str = "", after: str | None = None) -> dict[str, Any]:
     """Return one page of the nodes whose name contains `name`, and the cursor for the next page."""
     page = await storage.nodes.page(name_contains=name or None, order_by="name", after=after, limit=_PAGE_SIZE)
     found = [
@@ -102,20 +90,20 @@ async def find_nodes(storage: Storage, name: str = "", after: str | None = None)
 
 
 @router.put("/nodes/{node_id}/state", status_code=status.HTTP_204_NO_CONTENT)
-async def report_state(node_id: NodeId, state: dict[str, Any], storage: Storage) -> None:
+async def report_state(node_id: NodeId, state: dict[str, Any]) -> None:
     """Store a node's heartbeat. Durability is relaxed, because the next heartbeat replaces one lost in a crash."""
     await storage.with_options(durability="relaxed").node_states.put(node_id, state)
 
 
 @router.put("/nodes/{node_id}/commands/{command_id}", status_code=status.HTTP_202_ACCEPTED)
-async def send_command(node_id: NodeId, command_id: str, text: Annotated[str, Body()], storage: Storage) -> None:
+async def send_command(node_id: NodeId, command_id: str, text: Annotated[str, Body()]) -> None:
     """Queue a command, which the node fetches by long polling."""
     await storage.messages.send(Message(id=command_id, from_node="service", to_node=node_id, content=text.encode()))
 
 
 @router.post("/nodes/{node_id}/commands/claim")
 async def claim_commands(
-    node_id: NodeId, request: Request, response: Response, storage: Storage, wait: Annotated[int, Query(le=30)] = 30
+    node_id: NodeId, request: Request, response: Response, wait: Annotated[int, Query(le=30)] = 30
 ) -> dict[str, dict[str, str]]:
     """Wait up to `wait` seconds for a command, and return it by receipt.
 
@@ -133,43 +121,42 @@ async def claim_commands(
 
 
 @router.delete("/nodes/{node_id}/receipts/{receipt}", status_code=status.HTTP_204_NO_CONTENT)
-async def acknowledge_command(node_id: NodeId, receipt: str, storage: Storage) -> None:
+async def acknowledge_command(node_id: NodeId, receipt: str) -> None:
     """Acknowledge a command. The empty result makes it safe to repeat the request."""
     await storage.messages.ack(receipt, receiver=node_id, result=b"")
 
 
 @router.put("/links", status_code=status.HTTP_204_NO_CONTENT)
-async def set_link(link: Link, storage: Storage) -> None:
+async def set_link(link: Link, uow: Unit) -> None:
     """Configure the link between two nodes, or mark it as down. The leader then recomputes the best routes."""
     state = UP if link.up else DOWN
-    async with storage.begin() as uow:
-        existing = await uow.routes.between(link.source, link.target)
-        for route in existing:
-            route.status = state
-            route.latency_ms = link.latency_ms
-        if not existing:
-            await uow.routes.add(
-                Route(
-                    source_node_id=link.source,
-                    target_node_id=link.target,
-                    bidirectional=True,
-                    latency_ms=link.latency_ms,
-                    status=state,
-                )
+    existing = await uow.routes.between(link.source, link.target)
+    for route in existing:
+        route.status = state
+        route.latency_ms = link.latency_ms
+    if not existing:
+        await uow.routes.add(
+            Route(
+                source_node_id=link.source,
+                target_node_id=link.target,
+                bidirectional=True,
+                latency_ms=link.latency_ms,
+                status=state,
             )
+        )
 
 
 @router.get("/paths/{source}/{target}")
-async def path(source: str, target: str, table: RoutingTable) -> list[str]:
+async def path(source: str, target: str) -> list[str]:
     """Return the nodes along the best route between two nodes."""
-    found = follow(table.snapshot(), source, target)
+    found = follow(routing_table.snapshot(), source, target)
     if not found:
         raise HTTPException(status.HTTP_404_NOT_FOUND, "no route leads there")
     return found
 
 
 @router.post("/messages", status_code=status.HTTP_202_ACCEPTED)
-async def send(new: NewMessage, storage: Storage) -> None:
+async def send(new: NewMessage) -> None:
     """Queue a message for its receiver. The message arrives once, even if the client sends it repeatedly."""
     message = Message(id=new.id, from_node=new.from_node, to_node=new.to_node, content=new.text.encode())
     # Messages with the same key arrive in the order they were sent.
@@ -177,7 +164,7 @@ async def send(new: NewMessage, storage: Storage) -> None:
 
 
 @router.get("/messages")
-async def history(storage: Storage, after: str | None = None) -> dict[str, Any]:
+async def history(after: str | None = None) -> dict[str, Any]:
     """Return one page of messages, newest first, and the cursor for the next page."""
     page = await storage.messages.page(newest_first=True, after=after, limit=_PAGE_SIZE)
     sent = [
@@ -194,26 +181,26 @@ async def history(storage: Storage, after: str | None = None) -> dict[str, Any]:
 
 
 @router.get("/messages/dead")
-async def dead(storage: Storage, after: str | None = None) -> dict[str, Any]:
+async def dead(after: str | None = None) -> dict[str, Any]:
     """Return up to 100 dead-lettered messages, and the cursor for the next page."""
     page = await storage.messages.dead(arrivals.QUEUE, after=after)
     return {"dead": [arrivals.dead_as_json(delivery) for delivery in page.items], "next": page.next}
 
 
 @router.post("/messages/redrive")
-async def redrive(storage: Storage, ids: Annotated[list[str] | None, Body()] = None) -> int:
+async def redrive(ids: Annotated[list[str] | None, Body()] = None) -> int:
     """Redrive the given dead-lettered messages, or all of them, and return the number redriven."""
     return await storage.messages.redrive(arrivals.QUEUE, ids)
 
 
 @router.put("/config/{name}", status_code=status.HTTP_204_NO_CONTENT)
-async def set_config(name: str, value: Annotated[JSON, Body()], storage: Storage) -> None:
+async def set_config(name: str, value: Annotated[JSON, Body()]) -> None:
     """Change a setting in all running processes."""
     await storage.runtime_config.put(f"{PREFIX}{name}", value)
 
 
 @router.get("/overview")
-async def get_overview(storage: Storage, table: RoutingTable, response: Response) -> dict[str, Any]:
+async def get_overview(response: Response) -> dict[str, Any]:
     """Return the data for the status page."""
     response.headers["Cache-Control"] = "no-store"
-    return await overview(storage, table)
+    return await overview(storage, routing_table)

@@ -174,12 +174,12 @@ import logging
 from fastapi.testclient import TestClient
 from web import app, storage
 
-logging.basicConfig(filename="web.log")
+logging.basicConfig(filename="web.log", level="INFO")
 ask = TestClient(app).get
 print(ask("/nodes?search=3").text)
 print(ask("/nodes", params={"after": ask("/nodes?limit=2").json()["next"]}).json()["nodes"])
 print(ask("/nodes?after=nonsense").status_code, ask("/nodes?limit=0").status_code)
-assert ask("/nodes?limit=0").text == ""
+assert ask("/nodes?limit=0").json() == {"detail": "Unprocessable Content", "field": "limit"}
 storage.close()
 print(ask("/nodes").status_code)
 """

@@ -42,7 +42,7 @@ def test_enrollment_names_the_partition_and_the_token_is_then_cached(tmp_path, m
     [
         ("DELETE FROM node_tokens", 401),
         ("UPDATE node_tokens SET digest = 'other'", 401),
-        ("ALTER TABLE node_tokens RENAME TO unreachable", 503),
+        ("ALTER TABLE node_tokens RENAME TO unreachable", 500),
     ],
     ids=["deleted", "replaced", "refresh fails"],
 )

@@ -153,7 +153,7 @@ def test_device_stays_connected_through_a_database_outage(start, mesh_storage_ur
             command_id = receive(socket)["id"]
             relay.stop()
             socket.send(json.dumps({"type": "result", "id": command_id}))
-            assert send_command(client, path) == "temporarily unavailable"
+            assert json.loads(send_command(client, path)) == {"detail": "Service Unavailable"}
             relay.start()
             assert receive(socket) == {"type": "stored", "id": command_id}
             assert send_command(client, path) == receive(socket)["id"]
