@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 CALLS = Path(__file__).parent / "calls.py"
+SERVICE = CALLS.with_name("service.py")
 BLOCKING = {
     "  # wrong: not awaited": "",
     "sqlalchemy.ext.asyncio": "sqlalchemy.orm",
@@ -55,9 +56,9 @@ def test_type_checkers_accept_valid_calls_and_reject_invalid_calls(
     for words, replacement in BLOCKING.items():
         text = text.replace(words, replacement)
     blocking.write_text(text)
-    assert checker(CALLS, blocking) == {
+    assert checker(CALLS, blocking, SERVICE) == {
         (file.name, number)
-        for file in (CALLS, blocking)
+        for file in (CALLS, blocking, SERVICE)
         for number, line in enumerate(file.read_text().splitlines(), 1)
         if "  # wrong" in line
     }

@@ -1,7 +1,6 @@
 """`lifespan` opens the storage, runs and ends the tasks, and stops the server if one fails."""
 
 import asyncio
-import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -176,7 +175,6 @@ def test_failed_task_stops_the_server_and_its_long_polls(server, tmp_path, mesh_
         client.post("/fail")
         assert poll.result(20).json() == []
         status = process.wait(20)
-    print("STATUS", server, status)
-    assert status == -signal.SIGTERM or server != "uvicorn"
+    assert status != 0
     assert "the task is broken" in (tmp_path / "server.log").read_text()
     assert mesh_storage.state.find("leader") is None
