@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypedDict, Unpack
 from weakref import WeakKeyDictionary
 
@@ -71,12 +72,13 @@ class _Opener:
                 yield uow
             return
         block = ExitStack()
+        leave: Callable[..., bool | None] = block.__exit__
         async with AsyncExitStack() as stack:
             admitted = connection.scope.setdefault("mesh_storage.admitted", [])
             if self.storage not in admitted:  # A request that held one slot could wait forever for a second.
                 await stack.enter_async_context(_Admission.get(self.storage))
                 admitted.append(self.storage)
-            stack.push_async_exit(lambda kind, error, traceback: _finish(block.__exit__, kind, error, traceback))
+            stack.push_async_exit(partial(_finish, leave))
             yield await _finish(block.enter_context, self.storage.begin(**dict(self.options)))
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Generator, Iterator
+from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -136,12 +137,12 @@ async def _mesh_storage_anyio_loop() -> AsyncIterator[None]:
     yield  # noqa: PT022 - only a generator keeps the loop open
 
 
-if find_spec("pytest_asyncio") is not None:
-    import pytest_asyncio
+async def _keep_asyncio_loop() -> None:
+    """Do the same for pytest-asyncio, whose strict mode runs only the fixtures of its own decorator."""
 
-    @pytest_asyncio.fixture(loop_scope="function")
-    async def _mesh_storage_asyncio_loop() -> None:
-        """Do the same for pytest-asyncio, whose strict mode runs only the fixtures of its own decorator."""
+
+if find_spec("pytest_asyncio") is not None:
+    _mesh_storage_asyncio_loop = import_module("pytest_asyncio").fixture(_keep_asyncio_loop, loop_scope="function")
 
 
 @pytest.fixture
