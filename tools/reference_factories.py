@@ -17,8 +17,12 @@ LEGEND = (
 def format_defaults(factory: Any) -> str:
     """Return a sentence with the values that a factory gives its objects."""
     first, second = (vars(factory.stub(__sequence=number)) for number in (0, 1))
-    names = [name for name in factory._meta.declarations if name in first]
-    defaults = [f"`{name}` is {_describe_default(first[name], second[name])}" for name in names]
+    defaults = []
+    for name in factory._meta.declarations:
+        if name in first:
+            defaults.append(f"`{name}` is {_describe_default(first[name], second[name])}")
+        else:  # The sub-factory runs only on request.
+            defaults.append(f"`{name}` is unset unless you choose one of its attributes")
     return f"By default, {'; '.join(defaults)}."
 
 

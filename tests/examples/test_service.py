@@ -409,6 +409,7 @@ def test_example_service_deletes_messages_after_seven_days(start: Start, mesh_st
         for days in (6, 8):
             sent = int(time.time()) - days * 86_400
             storage.messages.store(Message(id=f"{days} days", from_node="a", to_node="b", content=b"", timestamp=sent))
+    rows(mesh_storage_url, "UPDATE mesh_messages SET created_at = to_timestamp(timestamp) RETURNING id")
     start()
     assert eventually(lambda: rows(mesh_storage_url, "SELECT id FROM mesh_messages") == [("6 days",)])
 
