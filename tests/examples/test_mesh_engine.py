@@ -280,16 +280,17 @@ def test_mesh_engine_stops_after_two_signals_during_an_outage(
 @needs_posix("SIGTERM")
 def test_documented_signal_handler_stops_a_consumer(mesh_storage_url: str) -> None:
     setup = """
-import sys
+import os, signal, sys
 from mesh_storage import MeshStorage, Message
-storage = MeshStorage.open(sys.argv[1])
-storage.messages.send(Message(id="m", from_node="a", to_node="worker", content=b""))
+os.environ["MESH_STORAGE_URL"] = sys.argv[1]
+with MeshStorage.open() as storage:
+    storage.messages.send(Message(id="m", from_node="a", to_node="worker", content=b""))
 def handle(uow, delivery):
     signal.raise_signal(signal.SIGTERM)
     signal.raise_signal(signal.SIGTERM)
 """
-    (recipe,) = (code for code in read_examples("delivery.md") if "SIGTERM" in code)
-    subprocess.run([sys.executable, "-c", setup + recipe + "storage.close()", mesh_storage_url], check=True)
+    (recipe,) = (code for code in read_examples("delivery.md") if "stop_on_signals" in code)
+    subprocess.run([sys.executable, "-c", setup + recipe, mesh_storage_url], check=True)
 
 
 @pytest.mark.heavy
