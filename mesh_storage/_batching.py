@@ -21,6 +21,7 @@ from mesh_storage._mapping.lookups import BatchLookup, match_unique
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.session.session_class import SessionFactory
 from mesh_storage._mapping.table_sql import TableStatements
+from mesh_storage._postgres.channels import NO_CHANNELS, Channels
 from mesh_storage._postgres.statement import IDENTITIES, Parameters, Row, Statement, Step, index_by_key
 from mesh_storage.errors import InvalidInputError, NotFoundError
 
@@ -67,6 +68,8 @@ class Operation(Protocol):
     the weight determines the operation's share."""
     drains_queue: bool = False
     """Whether the calls finish work that has been accepted already, so that rejecting them would add to an overload."""
+    channels: Channels = NO_CHANNELS
+    """The channels that announce a batch that was written directly to a Citus worker, besides those of receivers."""
 
     def batch(self, items: list[Any]) -> BatchStatement | None:
         """Return the statement for the items, or None if every call must run separately."""

@@ -5,11 +5,13 @@ To change a function, edit it here, and put its statement in the part `triggers`
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from mesh_storage._changes.types import EXPIRING, EXPIRY, WATCHED
 from mesh_storage._postgres.query_plans import DISABLED, as_filter, seek, seek_next
 from mesh_storage._queue.sql.common import is_listed
+from mesh_storage._queue.sql.outcomes import SELECT_TENANT_COLUMNS
 from mesh_storage.models import Base
 from mesh_storage.models.table_names import EPOCH, LOG
 from mesh_storage.schema.triggers.library_tables import (
@@ -213,7 +215,7 @@ def _remove_runtime_data() -> str:
                 DECLARE
                     restore_settings text := concat_ws('; ', {save});
                     target record; address text; tenant_values jsonb; message_values jsonb;
-                    pending record; lanes text[]; lane text;
+                    pending record; lanes text[]; lane text; removed jsonb; cancelled jsonb[]; copied text[];
                 BEGIN
                     {force}
                     FOR target IN
@@ -305,12 +307,16 @@ def _cancel_deliveries() -> str:
                                     ORDER BY message_id COLLATE "C"
                                 LOOP
                                     PERFORM FROM {{schema}}.{DELIVERIES} WHERE {is_pending} FOR UPDATE;
-                                    DELETE FROM {{schema}}.{DELIVERIES}
-                                    WHERE {is_pending} AND ({is_leased} OR {has_expired}) IS NOT TRUE;
-                                    CONTINUE WHEN FOUND;
+                                    DELETE FROM {{schema}}.{DELIVERIES} AS d
+                                    WHERE {is_pending} AND ({is_leased} OR {has_expired}) IS NOT TRUE
+                                    RETURNING to_jsonb(d.*) INTO removed;
+                                    IF FOUND THEN
+                                        cancelled := array_append(cancelled, removed);
+                                        CONTINUE;
+                                    END IF;
                                     UPDATE {{schema}}.{DELIVERIES}
                                     SET expires_at = least(expires_at, clock_timestamp()) WHERE {is_pending};
-                                END LOOP;
+                                END LOOP;{_record_cancelled()}
                                 FOREACH lane IN ARRAY lanes LOOP
                                     SELECT message_id, key INTO pending FROM {{schema}}.{DELIVERIES}
                                     WHERE receiver = address AND key = lane ORDER BY seq LIMIT 1;
@@ -321,6 +327,29 @@ def _cancel_deliveries() -> str:
                                         DELETE FROM {{schema}}.mesh_delivery_lanes WHERE {is_lane};
                                     END IF;
                                 END LOOP;"""
+
+
+def _record_cancelled() -> str:
+    """Return PL/pgSQL that stores an outcome for each delivery in `cancelled`, with the delivery's tenant columns."""
+    tenant_columns = re.sub(
+        r"'(mesh_\w+)'::regclass", r"to_regclass(quote_ident(TG_TABLE_SCHEMA) || '.\1')", SELECT_TENANT_COLUMNS
+    )
+    return f"""
+                                IF cancelled IS NOT NULL THEN
+                                    copied := ARRAY['token', 'result'] || ({tenant_columns});
+                                    EXECUTE concat(
+                                        'INSERT INTO ', quote_ident(TG_TABLE_SCHEMA), '.mesh_outcomes ',
+                                        '(message_id, receiver, state, settled_at, ', array_to_string(copied, ', '),
+                                        ') SELECT o.message_id, o.receiver, $2, $3, o.',
+                                        array_to_string(copied, ', o.'),
+                                        ' FROM unnest($1) AS given, jsonb_populate_record(NULL::',
+                                        quote_ident(TG_TABLE_SCHEMA), '.mesh_outcomes, given.given) AS o ',
+                                        'ON CONFLICT (message_id, receiver) DO UPDATE SET (state, settled_at, ',
+                                        array_to_string(copied, ', '), ') = ($2, $3, excluded.',
+                                        array_to_string(copied, ', excluded.'), ')'
+                                    ) USING cancelled, 'cancelled'::text, clock_timestamp();
+                                    cancelled := NULL;
+                                END IF;"""
 
 
 def _delete_ambiguous_state(*, unless: str = "") -> str:

@@ -239,7 +239,7 @@ def _check_access(table: str, *further_tables: str) -> str:
 MAY_REMOVE = Statement(
     f"""
     SELECT {_check_access("mesh_node_state")}, {_check_access("mesh_routing_table")},
-        {_check_access("mesh_deliveries", "mesh_delivery_lanes")}
+        {_check_access("mesh_deliveries", "mesh_delivery_lanes", "mesh_outcomes")}
     """
 )
 """Selects whether the role removes states, routing entries and deliveries itself. A table whose rows no policy

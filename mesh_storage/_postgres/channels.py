@@ -36,6 +36,8 @@ _OF_LIBRARY_TABLES = {
 }
 HEARTBEATS = frozenset({_OF_LIBRARY_TABLES["mesh_node_state"]})
 """A heartbeat is a change only if its node was lost, which its writer cannot know. Compare this set by identity."""
+RESULTS = frozenset({"mesh_storage_511"})
+"""A delivery has ended or died. Compare this set by identity."""
 _OF_APP_TABLES = [f"mesh_storage_{number}" for number in range(512, 768)]
 
 _NAME = r'(?:"[^"]*"|[\w$]+)'
@@ -60,6 +62,8 @@ def find_write_channels(sql: str) -> Channels:
     writes = _WRITE.findall(sql.lower())
     if writes == [("insert into", "mesh_node_state")]:
         return HEARTBEATS
+    if ("delete from", "mesh_deliveries") in writes and not any(table in _OF_LIBRARY_TABLES for _, table in writes):
+        return RESULTS
     channels: set[str] = set()
     for command, name in writes:
         table = name.strip('"')

@@ -25,7 +25,7 @@ from typing import Any
 import psycopg
 from psycopg import sql
 
-from mesh_storage._postgres.channels import HEARTBEATS, NO_CHANNELS, Channels, build_notification
+from mesh_storage._postgres.channels import HEARTBEATS, NO_CHANNELS, RESULTS, Channels, build_notification
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import translate
 from mesh_storage._util import clock, platforms
@@ -42,6 +42,9 @@ _BURST_S = 0.1
 _HEARTBEAT_PAUSE_S = 0.05
 _HEARTBEAT_BURST_S = 2.0
 """Heartbeats are announced 20 times per second after the first 40. Announcing all cost a fleet 6% to 30% more CPU."""
+_RESULT_PAUSE_S = 0.01
+_RESULT_BURST_S = 0.1
+"""Results are announced 100 times per second after the first ten, so that acknowledgements keep their throughput."""
 _CHECK_S = 5.0
 """The interval at which the connection is tested, because a failover may leave it silent instead of closing it."""
 _FIRST_RETRY_S = 0.05
@@ -78,6 +81,7 @@ class Notifier:
         self._is_closed = False
         self._has_warned = False
         self._heartbeat_at = -math.inf
+        self._result_at = -math.inf
         self._start_empty()
         renew_after_fork(self)
 
@@ -102,12 +106,17 @@ class Notifier:
         self._backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
 
     def limit(self, channels: Channels) -> Channels:
-        """Return the channels that a write should notify. Those of frequent heartbeats are left to a later one."""
+        """Return the channels that a write should notify. Frequent heartbeats and results are left to a poll."""
         if channels is HEARTBEATS:
             now = clock.now()
             if now < self._heartbeat_at:
                 return NO_CHANNELS
             self._heartbeat_at = max(self._heartbeat_at, now - _HEARTBEAT_BURST_S) + _HEARTBEAT_PAUSE_S
+        elif channels is RESULTS:
+            now = clock.now()
+            if now < self._result_at:
+                return NO_CHANNELS
+            self._result_at = max(self._result_at, now - _RESULT_BURST_S) + _RESULT_PAUSE_S
         return channels
 
     def announce(self, channels: Channels) -> None:

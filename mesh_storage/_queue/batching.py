@@ -12,6 +12,7 @@ from mesh_storage._citus import worker_calls
 from mesh_storage._citus.shard_map import Shard, ShardMap
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS
+from mesh_storage._postgres.channels import RESULTS
 from mesh_storage._postgres.statement import Parameters, Row, Statement, Step, index_by_key
 from mesh_storage._queue.sql import settle as settle_sql
 from mesh_storage._queue.sql import store as store_sql
@@ -25,10 +26,12 @@ from mesh_storage._queue.types import (
     check_delay,
     check_lease,
     check_receiver,
+    check_result,
     check_times,
     decode_receipt,
     get_message_id,
 )
+from mesh_storage._util.json_bytes import UNSET
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import Message
 from mesh_storage.models.base import mark_stored
@@ -217,6 +220,7 @@ class _Ack(Operation):
     """An item is a tuple of deliveries or receipts, the expected receiver and the result."""
 
     name = "messages.ack"
+    channels = RESULTS
     writes = is_sharded = drains_queue = True
     sharded_by = "receiver"
     weight = 4
@@ -367,7 +371,9 @@ def bind_claim(receiver: Any, limit: object, lease: object, max_attempts: object
     return _CLAIM, None, (receiver, limit, lease, max_attempts) if is_batchable else None
 
 
-def bind_ack(deliveries: Any, *, receiver: object = None, result: object = None) -> Binding:
+def bind_ack(deliveries: Any, *, receiver: object = None, result: object = None, json: object = UNSET) -> Binding:
+    if json is not UNSET:
+        result = check_result(result, json)
     if result is not None and (type(result) is not bytes or len(result) > MAX_VALUE_SIZE):
         return None
     if deliveries.__class__ in (list, tuple) and 0 < len(deliveries) <= _MAX_DELIVERIES:

@@ -15,6 +15,7 @@ from typing import Any, Literal, TypeAlias
 from zlib import crc32
 
 from mesh_storage._mapping import validation
+from mesh_storage._util import json_bytes
 from mesh_storage._util.arguments import CENTURY_S, YEAR_S, check_duration, check_seconds
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Message
@@ -148,6 +149,15 @@ def check_receivers(field: str, receivers: str | Iterable[str]) -> list[str]:
 
 def check_reason(reason: object) -> str:
     return validation.text("reason", reason, _REASON_LENGTH)
+
+
+def check_result(result: object, json: object) -> bytes | None:
+    """Validate the arguments `result` and `json`, and return the bytes to store, or None if both are omitted."""
+    if json is json_bytes.UNSET:
+        return None if result is None else validation.content("result", result)
+    if result is not None:
+        raise InvalidInputError("pass either result or json, but not both", field="json")
+    return validation.content("json", json_bytes.encode(json))
 
 
 def check_lease(lease: object) -> timedelta:

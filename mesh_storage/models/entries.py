@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from inspect import isfunction
 from typing import Any, Literal
 
 from sqlalchemy.orm import NO_VALUE, InstanceState
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import INIT_LISTENERS, get_listeners, originals_of
+from mesh_storage._util import json_bytes
 from mesh_storage._util.callers import EDITING
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import READER
+from mesh_storage.models.base import READER, new_id
 from mesh_storage.models.inspection import attribute_names
 from mesh_storage.models.runtime import LogEntry, Message
 from mesh_storage.models.shared_objects import check_not_shared
@@ -29,6 +31,8 @@ def quick_constructor(model: Any) -> Callable[..., None]:
     built_in = sum(map(len, listeners))  # Comparing the listeners themselves would add 2% to storing a message.
 
     def __init__(self: Any, **values: Any) -> None:  # noqa: N807 - name shown in tracebacks
+        if model is Message and ("id" not in values or "json" in values):
+            _complete_message(type(self), values)
         if type(self) is model and are_columns(values) and sum(map(len, listeners)) == built_in and not INIT_LISTENERS:
             self._is_new = True
             self.__dict__ = values
@@ -38,6 +42,16 @@ def quick_constructor(model: Any) -> Callable[..., None]:
 
     __init__.__qualname__ = f"{model.__qualname__}.__init__"
     return __init__
+
+
+def _complete_message(model: Any, values: dict[str, Any]) -> None:
+    """Generate an omitted id, and replace the constructor's argument `json` with the content."""
+    if "id" not in values:
+        values["id"] = new_id("msg")
+    if "json" in values and isfunction(model.json):  # An application may have mapped a column with this name.
+        if "content" in values:
+            raise InvalidInputError("a Message takes either content or json, but not both", field="json")
+        values["content"] = json_bytes.encode(values.pop("json"))
 
 
 def note_assignment(name: str, state: InstanceState[Any], value: object, *_: object) -> None:

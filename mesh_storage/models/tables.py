@@ -128,7 +128,15 @@ OUTCOMES: Table[Any] = Table(
     Column("token", BigInteger, nullable=False),
     Column("settled_at", DateTime(timezone=True), nullable=False),
     Column("result", LargeBinary),
-    CheckConstraint("state IN ('done', 'expired')", name="state"),
+    CheckConstraint("state IN ('done', 'expired', 'failed', 'cancelled')", name="state"),
     # `distribute` changes the type of `receiver`, which would rebuild a partial index under an exclusive lock.
     _index_results("mesh_outcomes_results_idx"),
+    # The operator class serves only `=`, so a page of one message's results, in receiver order, cannot use this index.
+    Index(
+        "mesh_outcomes_history_idx",
+        text('receiver COLLATE "C" text_pattern_ops'),
+        "settled_at",
+        text(MESSAGE_OF_RESULTS),
+        info=NOT_REFLECTED,
+    ),
 )

@@ -134,6 +134,9 @@ READS = [
         lambda repo, _: list(repo.stream_results("broadcast", batch_size=200)),
         linear=(*RESULTS, "mesh_messages"),
     ),
+    page_twice("messages.history", "done", work=12),
+    Case("messages.history of a node", lambda repo, rows: repo.history(f"{rows.fleet[0]}-done")),
+    Case("messages.history of nothing", lambda repo, _: repo.history("idle")),
     Case("messages.count_results", lambda repo, rows: repo.count_results(rows.name("msg")), PER_MESSAGE),
     Case("messages.count_results of a broadcast", lambda repo, _: repo.count_results("broadcast"), linear=RESULTS),
 ]
@@ -183,6 +186,7 @@ WRITES = [
     Case("messages.redrive", lambda repo, _: repo.redrive("few"), ITEMS),
     Case("messages.redrive of some", lambda repo, rows: repo.redrive("failing", rows.names("msg")), ITEMS),
     *(case for variant, (leases, work) in LEASES.items() for case in list_settling(variant, leases, work)),
+    Case("messages.fail", lambda repo, rows: repo.fail(rows.leases("head"), result=b""), 3 * ITEMS),
     Case("messages.ack again", lambda repo, rows: repo.ack(rows.leases("msg", "done"), result=b""), ITEMS),
     Case(
         "messages.ack by receipt",

@@ -80,6 +80,7 @@ def test_fresh_schema_matches_models_except_for_known_objects(mesh_storage_url: 
         "mesh_deliveries_open_of_one_idx",
         "mesh_deliveries_results_idx",
         "mesh_outcomes_results_idx",
+        "mesh_outcomes_history_idx",
     }
 
 

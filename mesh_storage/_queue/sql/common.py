@@ -11,7 +11,7 @@ from mesh_storage.models.tables import HAS_LISTED_STATE, STATE_OF_LISTS
 
 _TYPES = {
     **dict.fromkeys(("token", "next_token", "floor_seq"), "bigint"),
-    **dict.fromkeys(("floor", "stored_at"), "timestamptz"),
+    **dict.fromkeys(("floor", "stored_at", "settled_at"), "timestamptz"),
 }
 _ELEMENTS = {
     **dict.fromkeys(("id", "message_id", "receiver", "receivers", "from_node", "to_node", "key"), "text"),

@@ -34,6 +34,7 @@ from mesh_storage._queue.sql.common import (
 )
 from mesh_storage._queue.sql.enqueue import LOCK_LANES
 from mesh_storage._queue.sql.settle import REMOVED, is_of_lease, join_leases, lease_rows
+from mesh_storage.models.tables import DELIVERIES
 
 # This upsert is used to lock the matching rows of `mesh_delivery_lanes` until the commit. A row is missing only if
 # another transaction has just removed the corresponding delivery. The upsert then inserts the row, which is deleted
@@ -183,6 +184,14 @@ DELETE_OUTCOMES = statement("DELETE FROM mesh_outcomes WHERE message_id = ANY(:i
 `forgotten`, because a policy may show a result only while its message exists."""
 
 
+_APP_COLUMNS = f"to_jsonb(cancelled.*) - CAST('{{{','.join(DELIVERIES.columns.keys())}}}' AS text[])"
+_CANCELLED = f"""
+    SELECT array_agg(CAST(receiver AS text)) AS receivers, array_agg(message_id) AS ids, array_agg(token) AS tokens,
+        array_agg(CAST({_APP_COLUMNS} AS text)) AS app_columns
+    FROM cancelled
+"""
+
+
 def _cancel(found: str, condition: str = "true", *, held: bool, many_receivers: bool = False) -> Statement:
     """Return the statement that deletes the deliveries that the query `found` selects, if they meet `condition`.
 
@@ -215,10 +224,10 @@ def _cancel(found: str, condition: str = "true", *, held: bool, many_receivers: 
         cancelled AS (
             DELETE FROM mesh_deliveries AS d USING taken
             WHERE {is_delivery("taken", "NOT taken.is_held", many_receivers=many_receivers)}
-            RETURNING d.receiver, d.key, d.seq, d.state
+            RETURNING d.*
         ),
         heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')
-        SELECT (SELECT count(*) FROM cancelled), {has_expired}, {_HEADS}
+        SELECT * FROM ({_CANCELLED}) AS removed, (SELECT {has_expired}, {_HEADS}) AS unblocking
         """
     )
 
@@ -237,8 +246,9 @@ _OF_RECEIVERS = (
 def cancel(*, by_id: bool, held: bool) -> Statement:
     """Return the statement that deletes a receiver's open deliveries, or only those of the given messages.
 
-    With `held`, it also deletes leased deliveries. It returns the number of deleted deliveries, whether expired
-    deliveries remain to be removed, and the deleted deliveries that were first in their ordering groups.
+    With `held`, it also deletes leased deliveries. It returns arrays with the receiver, the message id, the token and
+    the JSON of the application's columns for each deleted delivery. They are followed by whether expired deliveries
+    remain to be removed, and by the deleted deliveries that were first in their ordering groups.
     """
     return _cancel(_WITH_IDS if by_id else _OF_RECEIVER, held=held)
 

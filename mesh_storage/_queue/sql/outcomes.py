@@ -1,4 +1,4 @@
-"""SQL statements that store and list outcomes of deliveries that expired or were acknowledged with a result.
+"""SQL statements that store and list outcomes of deliveries. Only an `ack` without a result leaves none.
 
 A distributed database stores an outcome in its receiver's shard. If it was distributed before revision 0036, outcomes
 stay on the coordinator until `distribute` runs again, so the statements for Citus work with both layouts.
@@ -6,18 +6,24 @@ stay on the coordinator until `distribute` runs again, so the statements for Cit
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from functools import cache, lru_cache
-from typing import Literal
+from typing import Any, Literal, overload
 
+from mesh_storage._mapping.pagination import Position
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
-from mesh_storage._postgres.query_plans import as_filter
+from mesh_storage._postgres.query_plans import as_filter, in_shard
 from mesh_storage._postgres.statement import InsertTemplate, Row, Statement, StatementVariants
 from mesh_storage._queue.sql.claim import HAS_EXPIRED
-from mesh_storage._queue.sql.common import ByReceivers, find_messages, is_listed, statement
+from mesh_storage._queue.sql.common import ByReceivers, find_message, find_messages, is_listed, statement
 from mesh_storage._queue.sql.settle import join_leases, lease_rows, unnest_rows
 from mesh_storage._queue.types import Delivery, State, get_message_id
+from mesh_storage._util import json_bytes
 from mesh_storage.models.tables import HAS_LISTED_MESSAGE, MESSAGE_OF_RESULTS, OUTCOMES
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
+_END_OF_TIME = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,14 +32,28 @@ class Result:
 
     receiver: str
     """The name of the receiver."""
-    state: Literal["done", "expired"] | State
-    """`done`, `expired`, or the state of the unacknowledged delivery, such as `dead`."""
+    state: Literal["done", "failed", "cancelled", "expired"] | State
+    """`done`, `failed`, `cancelled`, `expired`, or the state of the unacknowledged delivery, such as `dead`."""
     result: bytes | None
-    """The result that the receiver passed when it acknowledged the delivery."""
+    """The result that the receiver passed to `ack` or `fail`."""
     reason: str | None
     """The reason why the delivery was dead-lettered."""
     at: datetime | None
-    """When the delivery was acknowledged, expired or died, or None while it is pending."""
+    """When the delivery ended or died, or None while it is pending."""
+    message_id: str = ""
+    """The id of the message."""
+
+    @overload
+    def json[T](self, model: type[T]) -> T: ...
+    @overload
+    def json(self, model: object = ...) -> Any: ...
+    def json(self, model: object = json_bytes.UNSET) -> Any:
+        """Parse or validate the result like `Message.json`. A missing result counts as null.
+
+        Raises:
+            InvalidInputError: The result is not JSON, or does not match `model`.
+        """
+        return json_bytes.decode("Result.result", b"null" if self.result is None else self.result, model)
 
 
 def insert_outcomes(clock: str, *, at: str = "NULL", copied: Mapping[str, str] | None = None) -> InsertTemplate:
@@ -65,10 +85,9 @@ def build_keep(*tenant_columns: str) -> Statement:
 
 
 KEEP = build_keep()
-# The session that removes an expired delivery may act for no tenant or for another one, so the default of a tenant
-# column would be wrong. Other columns keep their defaults, because a copied serial number or time would be wrong too.
-TENANT_COLUMNS = statement(
-    f"""
+# The session that removes a delivery may act for no tenant or for another one, so the default of a tenant column would
+# be wrong. Other columns keep their defaults, because a copied serial number or time would be wrong too.
+SELECT_TENANT_COLUMNS = f"""
     SELECT array_agg(quote_ident(o.attname) ORDER BY o.attnum) FROM pg_attribute AS o
     JOIN pg_attribute AS d ON d.attrelid = 'mesh_deliveries'::regclass AND d.attname = o.attname
     WHERE o.attrelid = 'mesh_outcomes'::regclass AND o.attnum > {len(OUTCOMES.columns)} AND NOT o.attisdropped
@@ -82,7 +101,7 @@ TENANT_COLUMNS = statement(
         )
     )
     """
-)
+TENANT_COLUMNS = statement(SELECT_TENANT_COLUMNS)
 """Selects an array of the quoted names of the application's tenant columns, or NULL."""
 
 
@@ -120,12 +139,12 @@ lock_writable = _build_lookup(
 without waiting for a lock."""
 select_answered = _build_lookup(
     """
-    SELECT {receiver}, lease.message_id, o.result = :result FROM {leases}
-    CROSS JOIN LATERAL (SELECT result FROM {outcome} AND token = lease.token AND state = 'done' LIMIT 1) AS o
+    SELECT {receiver}, lease.message_id, o.result IS NOT DISTINCT FROM :result FROM {leases}
+    CROSS JOIN LATERAL (SELECT result FROM {outcome} AND token = lease.token AND state = :state LIMIT 1) AS o
     """
 )
-"""Selects the given deliveries that were already acknowledged with a result. Each row also reports whether the stored
-result equals `:result`."""
+"""Selects the given deliveries that have already ended in `:state`. Each row also reports whether the stored result
+equals `:result`."""
 _AFTER_RECEIVER = f"""
     {MESSAGE_OF_RESULTS} = :message_id AND {HAS_LISTED_MESSAGE} AND receiver COLLATE "C" > :after
     ORDER BY receiver COLLATE "C" LIMIT :limit
@@ -171,6 +190,53 @@ COUNT = _count(f"({_OPEN_STATES}) AS unsettled")
 OPEN_STATES = statement(f"SELECT array_agg(receiver), array_agg(state) FROM ({_OPEN_STATES} OFFSET 0) AS unsettled")
 COUNT_GIVEN = _count(unnest_rows("unsettled", "receiver", "state"))
 """The variant of `COUNT` for a distributed database, which takes the result of `OPEN_STATES`."""
+_IS_PENDING = as_filter(f"state <> 'dead' AND {HAS_EXPIRED} IS NOT TRUE")
+PENDING = StatementVariants(
+    single_server=statement(
+        f"""
+        SELECT id FROM unnest(:id) AS id
+        WHERE (SELECT true FROM mesh_deliveries WHERE message_id = id.id AND {_IS_PENDING} ORDER BY receiver LIMIT 1)
+        """
+    ),
+    distributed=statement(
+        f"SELECT DISTINCT message_id FROM mesh_deliveries WHERE message_id = ANY(:id) AND {_IS_PENDING}"
+    ),
+)
+"""Selects those of the given message ids that have a delivery which has neither ended nor died."""
+
+
+def _build_history(to_node: str | None) -> Statement:
+    # As in `results`, the message must be visible, and must not be a later one with the same id.
+    is_current = find_message("(o.settled_at < m.created_at) IS NOT TRUE", "o.message_id", to_node)
+    return statement(
+        f"""
+        SELECT CAST(receiver AS text), state, result, NULL, settled_at, message_id FROM mesh_outcomes AS o
+        WHERE receiver COLLATE "C" = CAST(:receiver AS text) AND {in_shard("receiver")}
+        AND (settled_at, {MESSAGE_OF_RESULTS}) < (:settled_at, :message_id) AND ({is_current})
+        ORDER BY settled_at DESC, {MESSAGE_OF_RESULTS} DESC LIMIT :limit
+        """
+    )
+
+
+HISTORY = StatementVariants(single_server=_build_history(None), distributed=_build_history(":receiver"))
+"""Lists a receiver's outcomes, newest first, as the fields of `Result`."""
+
+
+def read_position(row: Row) -> Position:
+    """Return the sort key of a row of `HISTORY`, with its time in microseconds."""
+    *_, settled_at, message_id = row
+    return (settled_at - _EPOCH) // _MICROSECOND, message_id
+
+
+def bind_position(position: Position | None) -> dict[str, object]:
+    """Return the parameters with which `HISTORY` starts after a sort key."""
+    microseconds, message_id = position or (_END_OF_TIME, "")
+    return {
+        "settled_at": _EPOCH + min(max(int(microseconds), 0), _END_OF_TIME) * _MICROSECOND,
+        "message_id": message_id,
+    }
+
+
 _EXPIRED = f"FROM mesh_deliveries WHERE {HAS_EXPIRED} ORDER BY expires_at LIMIT :limit"
 EXPIRED = statement(f"SELECT receiver, message_id, token {_EXPIRED}")
 
@@ -236,6 +302,11 @@ def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:
         "message_id": [get_message_id(delivery) for delivery in deliveries],
         "token": [delivery.token for delivery in deliveries],
     }
+
+
+def of_cancelled(receivers: list[str], ids: list[str], tokens: list[int]) -> dict[str, object]:
+    """Return the parameters of `KEEP` for cancelled deliveries."""
+    return {"receiver": receivers, "message_id": ids, "token": tokens, "at": [], "state": "cancelled", "result": None}
 
 
 def of_removed(rows: Sequence[Row]) -> dict[str, object]:

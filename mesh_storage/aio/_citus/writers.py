@@ -70,8 +70,8 @@ class AsyncWriter(Protocol):
         """Delete a leased delivery unless it has an ordering key, record its result, and return its row."""
         ...
 
-    async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
-        """Store the result of deliveries that this transaction has acknowledged."""
+    async def record_results(self, deliveries: list[Delivery], state: str, result: bytes | None) -> None:
+        """Store the outcome of deliveries that this transaction has removed."""
         ...
 
     async def plan_withdrawal(self, message_id: str) -> list[Step]:
@@ -147,8 +147,8 @@ class AsyncServerWriter(AsyncWriter):
     async def acknowledge_with_result(self, delivery: Delivery, result: bytes) -> list[Row]:
         return await self._transaction.fetch_all(ack.ACK_ONE_WITH_RESULT, {**settle.lease(delivery), "result": result})
 
-    async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
-        outcome: Parameters = {**outcomes.claims(deliveries), "at": [], "state": "done", "result": result}
+    async def record_results(self, deliveries: list[Delivery], state: str, result: bytes | None) -> None:
+        outcome: Parameters = {**outcomes.claims(deliveries), "at": [], "state": state, "result": result}
         await self._transaction.execute(outcomes.KEEP, outcome)
 
     async def plan_withdrawal(self, message_id: str) -> list[Step]:
@@ -222,11 +222,11 @@ class AsyncCitusWriter(AsyncWriter):
         self._transaction.require_transaction()
         if not await self._transaction.execute(ack.ACK_ONE, settle.lease(delivery)):
             return []
-        await self.record_results([delivery], result)
+        await self.record_results([delivery], "done", result)
         return [(delivery.receiver, get_message_id(delivery))]
 
-    async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
-        await self._insert(citus_sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])
+    async def record_results(self, deliveries: list[Delivery], state: str, result: bytes | None) -> None:
+        await self._insert(citus_sql.RECORD, [(*identify_lease(delivery), state, result) for delivery in deliveries])
 
     async def plan_withdrawal(self, message_id: str) -> list[Step]:
         parameters = {"message_id": message_id}

@@ -35,6 +35,7 @@ from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.replicas import AsyncReplicaReader, AsyncReplicas
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._queue.delivery_poller import AsyncDeliveryPoller
+from mesh_storage.aio._queue.result_poller import AsyncResultPoller
 from mesh_storage.aio._unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
@@ -62,6 +63,7 @@ class AsyncSharedState:
         self.workers = AsyncWorkerPools(pool, settings, per_worker) if settings.citus_direct else None
         self.batcher = AsyncBatcher(pool, self.in_flight, settings, self.workers) if settings.auto_batch else None
         self.poller = AsyncDeliveryPoller(pool, self.in_flight, self.workers)
+        self.result_poller = AsyncResultPoller(pool, self.in_flight, self.poller)
         self.releases = AsyncFairSemaphore(2)
         """Limits the connections that release the leases of cancelled claims."""
         self.unreleased = deque[list[Delivery]]()

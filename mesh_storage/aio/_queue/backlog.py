@@ -17,9 +17,11 @@ from mesh_storage._queue.sql import outcomes
 from mesh_storage._queue.sql.outcomes import Result
 from mesh_storage._queue.sql.store import CREATED_AT
 from mesh_storage._queue.types import Backlog, Delivery, State, check_receiver
+from mesh_storage._util.arguments import Duration
 from mesh_storage.aio._citus.shards import is_single_server
 from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository, AsyncPaginator
 from mesh_storage.aio._queue.claims import add_messages
+from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Message
 
 
@@ -68,8 +70,8 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
     async def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
         """Return one page of a message's outcomes, for up to `limit` (at most 10,000) receivers in name order.
 
-        Names are compared by code point. The results omit deliveries that were cancelled or acknowledged without a
-        result, and those of a deleted message.
+        Names are compared by code point. The results omit deliveries that were acknowledged without a result, and
+        those of a deleted message.
         """
         return await self._paginate_results(message_id).page(after, limit)
 
@@ -93,6 +95,34 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
             parameters.update(receiver=receivers or [], state=states or [])
             statement = outcomes.COUNT_GIVEN
         return Counter(dict(await self._transaction.fetch_all(statement, parameters)))
+
+    async def wait_for_results(self, message_id: str, *, timeout: Duration) -> Counter[str]:  # noqa: ARG002 - the storage's proxy implements this signature
+        """Return `count_results` once every delivery of a message has ended or is dead, or else after `timeout`.
+
+        Call it on a storage or a view, not on a unit of work. It holds no connection while it waits, and returns early
+        after `end_long_polls`. An unknown message has no deliveries, so its empty counts are returned at once.
+
+        Raises:
+            InvalidInputError: An argument is invalid. The error names the argument.
+        """
+        raise InvalidInputError(
+            "a unit of work would hold its connection while it waits; call storage.messages.wait_for_results() instead"
+        )
+
+    @reads
+    async def history(self, receiver: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
+        """Return one page of up to `limit` (at most 10,000) of a receiver's results, newest first.
+
+        Their states are `done`, `failed`, `cancelled` and `expired`. For pending and dead deliveries, see `deliveries`.
+        """
+        receiver = check_receiver("receiver", receiver)
+
+        async def fetch(position: Position | None, number: int) -> list[Row]:
+            parameters = {"receiver": receiver, **outcomes.bind_position(position), "limit": number}
+            return await self._transaction.fetch_all(await self._choose_variant(outcomes.HISTORY), parameters)
+
+        paginator = AsyncPaginator(fetch, lambda rows: starmap(Result, rows), outcomes.read_position, (int, str))
+        return await paginator.page(after, limit)
 
     @autocommits
     async def redrive(self, receiver: str, ids: Iterable[str] | None = None) -> int:
@@ -130,7 +160,7 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
             # miss a delivery that is settled between them.
             rows = await self._transaction.fetch_all(outcomes.OPEN, parameters)
             rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored_at})
-            latest = {receiver: (receiver, *outcome) for receiver, *outcome in rows}
+            latest = {receiver: (receiver, *outcome, message_id) for receiver, *outcome in rows}
             return sorted(latest.values())[:number]
 
         return AsyncPaginator(fetch, lambda rows: starmap(Result, rows))

@@ -352,11 +352,21 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         return rows
 
     async def _cancel_by(self, statement: Statement, parameters: Parameters, receivers: Collection[str] = ()) -> int:
-        ((cancelled, has_expired, *heads),) = await self._transaction.fetch_all(statement, parameters)
+        """Run a statement that cancels deliveries, record their outcomes, and return their number."""
+        ((names, ids, tokens, app_columns, has_expired, *heads),) = await self._transaction.fetch_all(
+            statement, parameters
+        )
         await self._follow(heads)
+        if ids:
+            cancelled = outcomes.of_cancelled(names, ids, tokens)
+            tenant_columns: list[str] = []
+            if app_columns[0] != "{}":
+                tenant_columns = await self._fetch_value(outcomes.TENANT_COLUMNS) or []
+                cancelled["delivery"] = app_columns
+            await self._transaction.execute(outcomes.build_keep(*tenant_columns), cancelled)
         while has_expired:
             has_expired = await self._sweep([*receivers], met=[])
-        return int(cancelled)
+        return len(ids or ())
 
 
 async def add_messages(writer: AsyncWriter, rows: list[Row], lacking: list[str]) -> list[Row]:

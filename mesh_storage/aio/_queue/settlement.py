@@ -1,4 +1,4 @@
-"""Settle claimed deliveries: acknowledge, requeue, extend and dead-letter them."""
+"""Settle claimed deliveries: acknowledge, fail, requeue, extend and dead-letter them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import Any
 
 from mesh_storage._call_modes import autocommits_if, settles_one
-from mesh_storage._mapping import validation
+from mesh_storage._postgres.channels import RESULTS
 from mesh_storage._postgres.statement import Row
 from mesh_storage._queue.handlers import CURRENT_CALL, identify_lease
 from mesh_storage._queue.sql import ack as ack_sql
@@ -26,10 +26,12 @@ from mesh_storage._queue.types import (
     check_lease,
     check_reason,
     check_receiver,
+    check_result,
     get_message_id,
 )
 from mesh_storage._util.arguments import Duration
 from mesh_storage._util.backoff import with_jitter
+from mesh_storage._util.json_bytes import UNSET
 from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository
 from mesh_storage.errors import ConflictError
 from mesh_storage.models import Message
@@ -42,7 +44,9 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
     _statements = claim_sql.MESSAGES
 
     @autocommits_if(settles_one)
-    async def ack(self, deliveries: Claims, *, receiver: str | None = None, result: bytes | None = None) -> bool:
+    async def ack(
+        self, deliveries: Claims, *, receiver: str | None = None, result: bytes | None = None, json: object = UNSET
+    ) -> bool:
         """Acknowledge deliveries as processed.
 
         Call this in the unit of work that applies them. If it returns False, nothing changed, so do not apply the
@@ -52,28 +56,45 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             deliveries: One or several deliveries, or their receipts.
             receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
             result: A result of up to 256 MiB, which `results` returns. You may repeat the call with the same result.
+            json: The result as a JSON value, a pydantic model or a dataclass, instead of `result`. None is null.
 
         Raises:
             ConflictError: A delivery has lost its lease, belongs to another receiver, or has a different result. The
                 unit of work must be rolled back.
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        checked_result = None if result is None else validation.content("result", result)
+        checked_result = check_result(result, json)
         groups = await self._group_for_statement(deliveries, receiver)
-        has_changed = False
         if checked_result is not None:
             match groups:
                 case [[delivery]] if delivery.key is None:
                     return await self._acknowledge_with_result(delivery, checked_result)
                 case _:
-                    self._transaction.require_transaction()
+                    return await self._end(groups, "done", checked_result)
         for group in groups:
-            held = await self._acknowledge(group)
-            has_changed = has_changed or bool(held)
-            self._check_settled(
-                held if checked_result is None else await self._record_results(held, group, checked_result), group
-            )
-        return has_changed
+            self._check_settled(await self._acknowledge(group), group)
+        return any(groups)
+
+    async def fail(
+        self, claims: Claims, *, result: bytes | None = None, json: object = UNSET, receiver: str | None = None
+    ) -> bool:
+        """End deliveries in the state `failed`. Unlike `bury`, this frees their ordering keys, and allows no redrive.
+
+        You may repeat the call with the same result, or again without one. It then changes nothing and returns False.
+
+        Args:
+            claims: One or several deliveries, or their receipts.
+            result: A result of up to 256 MiB, such as the error, which `results` and `history` return.
+            json: The result as a JSON value, a pydantic model or a dataclass, instead of `result`. None is null.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
+        Raises:
+            ConflictError: A delivery has lost its lease, belongs to another receiver, or has a different result. The
+                unit of work must be rolled back.
+            InvalidInputError: An argument is invalid. The error names the argument.
+        """
+        checked_result = check_result(result, json)
+        return await self._end(await self._group_for_statement(claims, receiver), "failed", checked_result)
 
     @autocommits_if(settles_one)
     async def nack(self, deliveries: Claims, *, delay: Duration | None = None, receiver: str | None = None) -> None:
@@ -137,6 +158,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             ConflictError: A delivery has lost its lease, or belongs to another receiver.
             InvalidInputError: An argument is invalid. The error names the argument.
         """
+        self._transaction.notifications.add_channels(RESULTS)
         for group in await self._group_for_statement(deliveries, receiver):
             await self._settle(settle_sql.bury, group, reason=check_reason(reason))
 
@@ -192,27 +214,40 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
         held = answered = await writer.acknowledge_with_result(delivery, result)
         if not held:
             held = await self._acknowledge_keyed([delivery])
-            answered = await self._record_results(held, [delivery], result)
+            answered = await self._record_results(held, [delivery], "done", result)
         self._check_settled(answered, [delivery])
         return bool(held)
 
-    async def _record_results(self, held: list[Row], group: list[Delivery], result: bytes) -> list[Row]:
-        """Store `result` for the deliveries that were just acknowledged.
+    async def _end(self, groups: list[list[Delivery]], state: str, result: bytes | None) -> bool:
+        """Remove deliveries and record their outcome. Return False if all of them had that outcome already."""
+        self._transaction.require_transaction()
+        has_changed = False
+        for group in groups:
+            held = await self._acknowledge(group)
+            has_changed = has_changed or bool(held)
+            self._check_settled(await self._record_results(held, group, state, result), group)
+        return has_changed
 
-        Returns those deliveries, plus any that had already been acknowledged with the same result.
+    async def _record_results(
+        self, held: list[Row], group: list[Delivery], state: str, result: bytes | None
+    ) -> list[Row]:
+        """Store `state` and `result` for the deliveries that were just removed.
+
+        Returns those deliveries, plus any that had already ended with the same state and result.
         """
         names = {(receiver, message_id) for receiver, message_id, *_ in held}
         # The caller may pass two claims of the same delivery, if the delivery was claimed again after its lease
         # expired. Only the newer claim can still be valid, so the result is recorded for the newer claim.
         latest = {(delivery.receiver, get_message_id(delivery)): delivery for delivery in group}
         if kept := [delivery for name, delivery in latest.items() if name in names]:
-            await self._writer.record_results(kept, result)
+            await (await self._load_writer()).record_results(kept, state, result)
         if len(held) == len(group):
             return held
-        before = await self._on_leases(outcomes.select_answered, group, result=result)
+        before = await self._on_leases(outcomes.select_answered, group, state=state, result=result)
         for receiver, message_id, is_same in before:
             if not is_same:
-                error = ConflictError(f"message {message_id!r} to {receiver!r} was acknowledged with another result")
+                ended = "was acknowledged" if state == "done" else "has failed"
+                error = ConflictError(f"message {message_id!r} to {receiver!r} {ended} with another result")
                 raise self._transaction.fail(error)
         return before
 
@@ -235,10 +270,10 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             for delivery in group
         ]
 
-    async def _ack_current_deliveries(self, ids: list[str] | None, receivers: Collection[str] = ()) -> int:
-        """Acknowledge the deliveries that the consumer is handling, if the caller is about to delete or cancel them.
+    async def _cancel_current_deliveries(self, ids: list[str] | None, receivers: Collection[str] = ()) -> int:
+        """End the deliveries that the consumer is handling, if the caller is about to delete or cancel them.
 
-        The acknowledgment verifies that the consumer still holds the leases.
+        Unlike the caller's statement, this verifies that the consumer still holds the leases.
         """
         call = CURRENT_CALL.get(self._transaction)
         if call is None:
@@ -250,7 +285,9 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             if (wanted is None or get_message_id(delivery) in wanted)
             and (not receivers or delivery.receiver in receivers)
         ]
-        if current:
+        if current and receivers:
+            await self._end(await self._group_for_statement(current), "cancelled", None)
+        elif current:  # The caller deletes the messages, and with them all outcomes.
             await self.ack(current)
         return len(current)
 
