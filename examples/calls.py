@@ -162,9 +162,9 @@ def messages(uow: UnitOfWork) -> None:
     uow.messages.ack(deliveries[0].receipt, receiver="gw-2", result=b"done")
     uow.messages.nack(deliveries[1].receipt, receiver="gw-2", delay=10)
     uow.messages.bury(deliveries[2], "unreadable")
-    uow.messages.send(Message(from_node="api", to_node="gw-9", json={"firmware": "2.0"}))
-    uow.messages.fail(uow.messages.claim("gw-9"), json={"error": "no space left"})
-    print([result.json() for result in uow.messages.history("gw-9", limit=20)])
+    uow.messages.send(Message(from_node="api", to_node="gw-4", json={"firmware": "2.0"}))
+    uow.messages.fail(uow.messages.claim("gw-4"), json={"error": "no space left"})
+    print([result.json() for result in uow.messages.history("gw-4", limit=20)])
     print(uow.messages.count_results("reboot-7")["done"])
     print({result.receiver: result.state for result in uow.messages.stream_results("reboot-7")})
     print(uow.messages.results("reboot-7", limit=20).items)
@@ -317,6 +317,7 @@ def transactions(storage: MeshStorage) -> None:
 def coordination(storage: MeshStorage) -> None:
     """Demonstrate consumers, periodic tasks, leases, watches and mirrors."""
     storage.messages.send(Message(id="ping-1", from_node="hub", to_node="gw-9", content=b"ping"))
+    print(storage.messages.wait_for_results("reboot-7", timeout=0.1)["done"])
     for delivery in storage.messages.subscribe("gw-9", lease=60):
         storage.messages.ack(delivery, result=b"pong")
         break
