@@ -13,7 +13,7 @@ from __future__ import annotations
 import threading
 
 from mesh_storage._nodes.sql import NODE_STATES
-from mesh_storage._postgres.channels import RESULTS
+from mesh_storage._postgres.channels import ACKNOWLEDGEMENTS
 from mesh_storage._postgres.statement import Plan, Statement
 from mesh_storage._util.clock import now
 
@@ -68,7 +68,7 @@ ACK = _call(
     message_id="text[]",
     token="bigint[]",  # noqa: S106
 )
-ACK.channels = RESULTS
+ACK.channels = ACKNOWLEDGEMENTS
 POLL = _call("mesh_worker_poll", writes=False, floor="timestamptz", receiver="text[]", limit="integer")
 """Returns no row if Citus could not delegate the call."""
 

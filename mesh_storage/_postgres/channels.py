@@ -37,8 +37,11 @@ _OF_LIBRARY_TABLES = {
 HEARTBEATS = frozenset({_OF_LIBRARY_TABLES["mesh_node_state"]})
 """A heartbeat is a change only if its node was lost, which its writer cannot know. Compare this set by identity."""
 RESULTS = frozenset({"mesh_storage_511"})
-"""A delivery has ended or died. Compare this set by identity."""
+"""A delivery has left a result, or has died. Compare this set by identity."""
+ACKNOWLEDGEMENTS = frozenset([*RESULTS])
+"""A delivery has ended without a result, for which callers rarely wait. Compare this set by identity."""
 _OF_APP_TABLES = [f"mesh_storage_{number}" for number in range(512, 768)]
+_QUEUE_TABLES = ("mesh_messages", "mesh_deliveries", "mesh_delivery_lanes", "mesh_outcomes")
 
 _NAME = r'(?:"[^"]*"|[\w$]+)'
 _WRITE = re.compile(
@@ -62,8 +65,11 @@ def find_write_channels(sql: str) -> Channels:
     writes = _WRITE.findall(sql.lower())
     if writes == [("insert into", "mesh_node_state")]:
         return HEARTBEATS
-    if ("delete from", "mesh_deliveries") in writes and not any(table in _OF_LIBRARY_TABLES for _, table in writes):
-        return RESULTS
+    if all(table in _QUEUE_TABLES for _, table in writes):
+        if ("insert into", "mesh_outcomes") in writes:
+            return RESULTS
+        if ("delete from", "mesh_deliveries") in writes:
+            return ACKNOWLEDGEMENTS
     channels: set[str] = set()
     for command, name in writes:
         table = name.strip('"')

@@ -25,7 +25,14 @@ from typing import Any
 import psycopg
 from psycopg import sql
 
-from mesh_storage._postgres.channels import HEARTBEATS, NO_CHANNELS, RESULTS, Channels, build_notification
+from mesh_storage._postgres.channels import (
+    ACKNOWLEDGEMENTS,
+    HEARTBEATS,
+    NO_CHANNELS,
+    RESULTS,
+    Channels,
+    build_notification,
+)
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import translate
 from mesh_storage._util import clock, platforms
@@ -112,7 +119,9 @@ class Notifier:
             if now < self._heartbeat_at:
                 return NO_CHANNELS
             self._heartbeat_at = max(self._heartbeat_at, now - _HEARTBEAT_BURST_S) + _HEARTBEAT_PAUSE_S
-        elif channels is RESULTS:
+        elif channels is RESULTS or channels is ACKNOWLEDGEMENTS:
+            if channels is ACKNOWLEDGEMENTS and not channels <= self._wanted:  # This storage has never waited for one.
+                return NO_CHANNELS
             now = clock.now()
             if now < self._result_at:
                 return NO_CHANNELS

@@ -57,7 +57,7 @@ def test_withdraw_keeps_outcomes_and_leases_and_unblocks_ordering_keys(messages)
         messages.send(command(f"after {name}", name), key="k")
     assert messages.withdraw("up") == 30
     assert messages.withdraw("up") == 0
-    assert messages.count_results("up") == KEPT
+    assert messages.count_results("up") == {**KEPT, "cancelled": 30}
     assert {delivery.message.id for delivery in messages.claim(FLEET, limit=9)} == {"earlier", f"after {FLEET[240]}"}
 
 

@@ -60,7 +60,7 @@ def test_notification_wakes_the_call(url, raw, monkeypatch, api, ending):
         (delivery,) = other.messages.claim("gw")
         with waiting(storage, message_id) as (call,):
             wait_until_asleep(raw)
-            end(other.messages, delivery)
+            end(storage.messages if ending == "ack" else other.messages, delivery)
             assert call.result(10) == expected
 
 
