@@ -131,12 +131,13 @@ OUTCOMES: Table[Any] = Table(
     CheckConstraint("state IN ('done', 'expired', 'failed', 'cancelled')", name="state"),
     # `distribute` changes the type of `receiver`, which would rebuild a partial index under an exclusive lock.
     _index_results("mesh_outcomes_results_idx"),
-    # The operator class serves only `=`, so a page of one message's results, in receiver order, cannot use this index.
-    Index(
-        "mesh_outcomes_history_idx",
-        text('receiver COLLATE "C" text_pattern_ops'),
-        "settled_at",
-        text(MESSAGE_OF_RESULTS),
-        info=NOT_REFLECTED,
-    ),
+)
+# The operator class serves only `=`, so a page of one message's results, in receiver order, cannot use this index.
+Index(
+    "mesh_outcomes_history_idx",
+    OUTCOMES.c.receiver.collate("C").label("exact_receiver"),
+    OUTCOMES.c.settled_at,
+    text(MESSAGE_OF_RESULTS),
+    postgresql_ops={"exact_receiver": "text_pattern_ops"},
+    info=NOT_REFLECTED,
 )
