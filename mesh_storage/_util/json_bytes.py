@@ -87,13 +87,13 @@ def _to_plain(value: object, depth: int) -> object:
     raise _reject(f"contains a {kind.__name__}, which is not a JSON value; convert it, or pass a model with that field")
 
 
-def _dump_model(model: object) -> object:
+def _dump_model(model: Any) -> object:
     """Return the JSON value from which the model's class restores it. Some classes read aliases, and some names."""
     from pydantic import PydanticUserError
 
     for by_alias in (True, False):
         with suppress(ValueError, PydanticUserError):  # These errors quote the value.
-            adapter = _adapt(type(model))
+            adapter = _adapt(model.__class__)
             text = adapter.dump_json(model, by_alias=by_alias, round_trip=True, warnings="error")
             restored = adapter.validate_json(text)
             # Dumps ignore private attributes, and also compare the objects of a dataclass with `eq=False`.
