@@ -35,7 +35,8 @@ def test_ack_with_a_result_takes_one_statement(storage, caplog, has_listener, ti
     with listener, caplog.at_level(logging.DEBUG, "mesh_storage.sql"):
         assert messages.ack(second.receipt, receiver="b", result=b"ok")
     commands = [record.message for record in caplog.records if record.name == "mesh_storage.sql"]
-    assert [sql.split()[0] for sql in commands if not sql.startswith(("SET", "SELECT set_config"))] == expected
+    extras = ("SET", "SELECT set_config", "NOTIFY")  # These share a round trip with the statement or the commit.
+    assert [sql.split()[0].rstrip(";") for sql in commands if not sql.startswith(extras)] == expected
     assert [row.result for row in messages.results("m-1")] == [b"ok"]
 
 

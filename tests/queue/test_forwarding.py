@@ -75,7 +75,7 @@ def test_renamed_delivery_can_be_settled(storage, action, in_handler):
         handle(storage, *storage.messages.claim("b"))
     assert list_forwarded(storage) == [("m/1", b"a>b")]
     assert [delivery.reason for delivery in storage.messages.deliveries("b").items] == ["bad"] * (action == "bury")
-    assert len(storage.messages.results("m").items) == (action in {"result", "bury"})
+    assert len(storage.messages.results("m").items) == (action in {"result", "bury", "nack"})
 
 
 def test_lease_of_a_renamed_delivery_is_renewed(storage, raw):

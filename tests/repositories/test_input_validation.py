@@ -169,7 +169,7 @@ def test_omitted_field_is_reported_as_missing(storage: MeshStorage, count: int) 
 @pytest.mark.parametrize("path", ["fast", "session"])
 def test_missing_fields_are_reported_in_column_order(storage: MeshStorage, path: str) -> None:
     values = {"id": "m", "from_node": "a", "to_node": "b", "content": b"", "timestamp": 1, "queued": False}
-    given: dict[str, Any] = {}
+    given: dict[str, Any] = {"id": None}  # An omitted id would be generated.
     with listening("after_insert", lambda *_: None, Message) if path == "session" else nullcontext():
         for name, value in values.items():
             with pytest.raises(InvalidInputError, match=rf"Message\.{name} is missing"):
