@@ -15,7 +15,6 @@ import random
 import time
 
 from fastapi import APIRouter, FastAPI, HTTPException, Request, Response
-from ulid import ULID
 
 from mesh_storage import Message, asgi
 from mesh_storage.aio import AsyncMeshStorage
@@ -60,8 +59,8 @@ async def read_text(request):
 
 @operators.post("/devices/{device}/commands")
 async def send_command(device: str, request: Request, command_id: str = ""):
-    command_id = command_id or str(ULID())  # a sender that chooses the id can retry safely
-    command = Message(id=command_id, from_node="api", to_node=device, content=await read_text(request))
+    # A sender that chooses the id can retry safely.
+    command = Message(id=command_id or None, from_node="api", to_node=device, content=await read_text(request))
     await storage.messages.send(command, expires=3600)
     return Response(command.id)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from sqlalchemy import ForeignKey, Index, func, select, text, update
+from sqlalchemy import ForeignKey, Index, func, select, text
 from sqlalchemy.orm import Mapped, mapped_column
 
 from mesh_storage import NodeState
-from mesh_storage.aio import AsyncUnitOfWork
+from mesh_storage.aio import AsyncModelRepository, AsyncUnitOfWork
 from mesh_storage.models import Base
 
 
@@ -25,15 +25,18 @@ class Alert(Base):
     ended_at: Mapped[datetime | None]
 
 
-async def alerts(uow: AsyncUnitOfWork) -> list[Alert]:
-    """Return the open alerts."""
-    return [alert async for alert in uow.repository(Alert).stream(Alert.ended_at.is_(None))]
+class Alerts(AsyncModelRepository[Alert]):
+    async def list_open(self) -> list[Alert]:
+        return await self.list(Alert.ended_at.is_(None))
+
+    async def end_resolved(self) -> None:
+        """End the alerts of nodes that have resumed sending heartbeats."""
+        back = select(NodeState.node_id).where(NodeState.lost_at.is_(None))
+        await self.update_many(Alert.ended_at.is_(None), Alert.node_id.in_(back), values={"ended_at": func.now()})
 
 
 async def update_alerts(uow: AsyncUnitOfWork, silent_after_s: float) -> None:
-    """End the alerts of nodes that have resumed sending heartbeats, and open one for each node that has stopped."""
-    back = select(NodeState.node_id).where(NodeState.lost_at.is_(None))
-    ended = update(Alert).where(Alert.ended_at.is_(None), Alert.node_id.in_(back))
-    await uow.session.execute(ended.values(ended_at=func.now()))
+    alerts = uow.repository(Alerts)
+    await alerts.end_resolved()
     while lost := await uow.node_states.mark_lost(silent_after_s):
-        await uow.repository(Alert).add_many(Alert(node_id=state.node_id) for state in lost)
+        await alerts.add_many(Alert(node_id=state.node_id) for state in lost)

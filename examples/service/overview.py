@@ -7,7 +7,7 @@ from typing import Any
 from mesh_storage import Node
 from mesh_storage.aio import AsyncMeshStorage, AsyncMirror, AsyncUnitOfWork
 from service import arrivals
-from service.alerts import alerts
+from service.alerts import Alerts
 from service.arrivals import Arrival
 from service.background import LEASE
 from service.routing import UP
@@ -22,6 +22,7 @@ async def overview(storage: AsyncMeshStorage, table: AsyncMirror) -> dict[str, A
     async with storage.begin(read_only=True, isolation="repeatable read") as uow:
         nodes = await uow.nodes.page(load=[Node.state], limit=_MAX_NODES)
         leader = await uow.state.find(LEASE)
+        alerts = await uow.repository(Alerts).list_open()
         return {
             "nodes": [
                 {
@@ -44,7 +45,7 @@ async def overview(storage: AsyncMeshStorage, table: AsyncMirror) -> dict[str, A
             ],
             "routes": {key: entry.route for key, entry in table.items()},
             "leader": leader and leader.value.decode(),
-            "alerts": [{"node": alert.node_id, "since": alert.started_at.isoformat()} for alert in await alerts(uow)],
+            "alerts": [{"node": alert.node_id, "since": alert.started_at.isoformat()} for alert in alerts],
             "messages": await uow.messages.count(),
             **await _delivery(uow),
         }

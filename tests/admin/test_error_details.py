@@ -91,6 +91,9 @@ def test_error_names_the_field_and_position_of_a_library_object(storage):
         assert failure(kind, storage.routes.add_many, routes) == ("Route.target_node_id", 1)
     assert failure(InvalidInputError, storage.state.put_many, {"z": b"", "y": b"", "a": 1})[1] == 2
     assert failure(InvalidInputError, storage.messages.send_many, [message(2), message(1, to="")])[1] == 1
+    storage.messages.send(message(1, content=b"first"))
+    for call in (storage.messages.store_many, storage.messages.send_many):
+        assert failure(AlreadyExistsError, call, [message(3), message(2), message(1)]) == ("Message.id", 2)
 
 
 @pytest.mark.usefixtures("site")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
 from datetime import datetime
 from functools import cache
 from hashlib import sha256
@@ -135,6 +136,23 @@ def columns_of(messages: Iterable[Message]) -> dict[str, list[Any]]:
     return {name: check.column(values_of(name, attributes), attributes) for name, check in CHECKS.items()}
 
 
+def id_taken(message_id: str, problem: str | None = None) -> AlreadyExistsError:
+    """Return the error for a message whose id is in use."""
+    error = AlreadyExistsError(problem or f"a different message with id {message_id!r} exists", field="Message.id")
+    vars(error)["_message_id"] = message_id
+    return error
+
+
+@contextmanager
+def locating_taken_id(ids: list[str]) -> Generator[None]:
+    """Give such an error the message's position in the caller's argument, because the block sorts the messages."""
+    try:
+        yield
+    except AlreadyExistsError as error:
+        error.index = {key: index for index, key in enumerate(ids)}.get(vars(error).get("_message_id", ""))
+        raise
+
+
 def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
     """Deduplicate messages and sort them by id, so that concurrent inserts cannot deadlock.
 
@@ -149,7 +167,7 @@ def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
     if len(by_id) < len(rows):
         for message_id, row in zip(ids, rows, strict=True):
             if row != by_id[message_id]:
-                raise AlreadyExistsError(f"two different messages have the id {message_id!r}")
+                raise id_taken(message_id, f"two different messages have the id {message_id!r}")
     return dict(zip(columns, map(list, zip(*by_id.values(), strict=True)), strict=True))
 
 
