@@ -49,9 +49,9 @@ _BURST_S = 0.1
 _HEARTBEAT_PAUSE_S = 0.05
 _HEARTBEAT_BURST_S = 2.0
 """Heartbeats are announced 20 times per second after the first 40. Announcing all cost a fleet 6% to 30% more CPU."""
-_RESULT_PAUSE_S = 0.01
+_RESULT_PAUSE_S = 0.025
 _RESULT_BURST_S = 0.1
-"""Results are announced 100 times per second after the first ten, so that acknowledgements keep their throughput."""
+"""Results are announced 40 times per second after the first four, so that acknowledgements keep their throughput."""
 _CHECK_S = 5.0
 """The interval at which the connection is tested, because a failover may leave it silent instead of closing it."""
 _FIRST_RETRY_S = 0.05

@@ -21,7 +21,7 @@ from mesh_storage.aio._queue.delivery_poller import AsyncDeliveryPoller
 from mesh_storage.errors import MeshStorageError
 
 _OPTIONS = TransactionOptions(read_only=True, timeout=1.0)
-_AFTER_NOTIFICATION_S = 0.02
+_AFTER_NOTIFICATION_S = 0.03
 """A writer announces only the first results of a burst, so the poll after a notification comes early."""
 _TURNS = 10
 """The number of callers that query for themselves in each round, if no shared query can see their rows."""
