@@ -276,6 +276,7 @@ def own_model(uow: UnitOfWork) -> None:
     """Demonstrate the repository of an application model."""
     Base.metadata.tables["devices"].create(uow.session.connection())
     devices = uow.repository(Device)
+    assert devices.session is uow.session  # The methods of your own repository class use it as `self.session`.
     device = devices.add(Device(serial="A1"))
     devices.add_many([Device(serial="A2"), Device(serial="A3")])
     device = devices.put(Device(serial="A1", room="lab"), by=[Device.serial])

@@ -59,8 +59,8 @@ async def read_text(request):
 
 @operators.post("/devices/{device}/commands")
 async def send_command(device: str, request: Request, command_id: str = ""):
-    # A sender that chooses the id can retry safely.
-    command = Message(id=command_id or None, from_node="api", to_node=device, content=await read_text(request))
+    command = Message(from_node="api", to_node=device, content=await read_text(request))
+    command.id = command_id or command.id  # a sender that chooses the id can retry safely
     await storage.messages.send(command, expires=3600)
     return Response(command.id)
 

@@ -78,3 +78,7 @@ def test_node_of_a_route_is_chosen_with_attributes_under_asyncio(mesh_storage_ur
             assert (await uow.nodes.get(route.source_node_id)).name == "hub"
 
     asyncio.run(main())
+
+
+def test_message_factory_takes_json_instead_of_content():
+    assert MessageFactory.build(json={"version": 2}).json() == {"version": 2}
