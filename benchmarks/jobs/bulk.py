@@ -107,8 +107,8 @@ def _create_nodes(uow: UnitOfWork, _number: int) -> int:
 
 
 def _create_nodes_plain(session: Session, _number: int) -> int:
-    _PlainNodeFactory._meta.sqlalchemy_session = session  # type: ignore[attr-defined]
-    return len(_PlainNodeFactory.create_batch(200, **_describe_nodes()))
+    _PlainNodeFactory._meta.sqlalchemy_session = session
+    return len(_PlainNodeFactory.create_batch(200, **_describe_nodes()))  # type: ignore[attr-defined]
 
 
 def _define_edit(clients: Clients, model: type[Any], count: int) -> Job:

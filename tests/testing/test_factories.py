@@ -8,7 +8,7 @@ import pytest
 
 from mesh_storage import UnitOfWork, testing
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.testing import NodeFactory, RouteFactory
+from mesh_storage.testing import MessageFactory, NodeFactory, RouteFactory
 from tests.support.keyed_repositories import FACTORIES
 
 
