@@ -1,7 +1,5 @@
 """Run the benchmarks, print the result tables, and optionally write the results and a chart to files."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

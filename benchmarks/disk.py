@@ -1,7 +1,5 @@
 """Measure the disk space and WAL of nodes, heartbeats and messages, and calculate them for three mesh sizes."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

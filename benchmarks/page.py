@@ -6,8 +6,6 @@ RESULTS is a file written by `python -m benchmarks --json`. If the run lacks a r
 that table or chart is left unchanged, and the command reports it and exits with status 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Sequence

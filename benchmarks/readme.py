@@ -3,8 +3,6 @@
 python -m benchmarks.readme
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

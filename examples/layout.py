@@ -1,7 +1,5 @@
 """Compute the map positions of a network's cities and their labels."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import unicodedata

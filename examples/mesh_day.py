@@ -6,8 +6,6 @@ If MESH_STORAGE_URL is set, the script deploys the schema to that database and u
 database. The script can be run repeatedly on the same database.
 """
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The network model for the examples: read GraphML, derive latencies from distances, and compute best routes."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Draw a network as SVG, showing its cities and the routes before and after a link failure."""
 
-from __future__ import annotations
-
 import tempfile
 import xml.etree.ElementTree as ET
 from collections.abc import Iterable, Mapping

@@ -4,11 +4,9 @@ PySyncObj (github.com/bakwc/PySyncObj) replicates Python objects. It freely rewr
 the journal does not set the log's commit index. The commit index is stored in `uow.state` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any
 
 import pysyncobj.syncobj
 from pysyncobj.journal import Journal, MemoryJournal
@@ -16,7 +14,7 @@ from pysyncobj.journal import Journal, MemoryJournal
 from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.sync.repositories import ConsensusLogRepository
 
-Record: TypeAlias = tuple[bytes, int, int]
+type Record = tuple[bytes, int, int]
 """A journal record: the command, its index and its term."""
 LAST = 2**63 - 1
 

@@ -1,7 +1,5 @@
 """Console output of the examples: progress messages, and a final report on the contents of the database."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import sys

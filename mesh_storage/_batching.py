@@ -7,8 +7,6 @@ A batch handles only the common case. Any call that a batch cannot complete runs
 method itself. Errors and rare cases therefore have only one implementation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import cached_property, partial
 from typing import Any, NamedTuple, Protocol
@@ -96,13 +94,13 @@ class Operation(Protocol):
         return batch
 
 
-Binding = tuple[Operation, Hashable, Any] | None
+type Binding = tuple[Operation, Hashable, Any] | None
 """The operation, the ordering key and the item of a call, or None if the call bypasses the batching mechanism.
 
 Calls with equal ordering keys apply in order. The ordering key is None for a read. The item is None if the call must
 keep its order but cannot be batched.
 """
-Bind = Callable[..., Binding]
+type Bind = Callable[..., Binding]
 """A function that takes the arguments of a repository method. If the function raises an error, the call runs
 separately, so that the repository method can reject the arguments."""
 

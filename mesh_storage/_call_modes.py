@@ -3,8 +3,6 @@
 A method without a decorator runs between BEGIN and COMMIT, which is always correct.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum, auto
 from typing import Any
@@ -23,7 +21,7 @@ class CallMode(IntEnum):
     """The method writes more than once, or checks the result of its write and may then have to roll back."""
 
 
-Condition = Callable[[Sequence[Any], Mapping[str, Any]], bool]
+type Condition = Callable[[Sequence[Any], Mapping[str, Any]], bool]
 """A test of a call's positional and keyword arguments."""
 
 

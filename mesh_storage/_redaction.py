@@ -1,7 +1,5 @@
 """Hide secrets in `repr` output, and escape control characters in untrusted text."""
 
-from __future__ import annotations
-
 import logging
 
 

@@ -1,7 +1,5 @@
 """Long polls that end when their HTTP client disconnects or their server shuts down, for any ASGI framework."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager

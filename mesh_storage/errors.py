@@ -1,7 +1,5 @@
 """The exceptions of mesh_storage. `_postgres/error_translation.py` converts database errors to them."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Literal

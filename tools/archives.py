@@ -1,7 +1,5 @@
 """Extract the previous release from Git history, and the samples of stored data from their archives."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import tarfile

@@ -1,7 +1,5 @@
 """Run a temporary Citus cluster on this machine, and create Citus databases in that cluster or in a given one."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil
@@ -14,7 +12,7 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, LiteralString, TypeAlias
+from typing import Any, LiteralString
 
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier
@@ -22,7 +20,7 @@ from sqlalchemy import make_url
 
 from tools.test_matrix import account, is_ready
 
-Address: TypeAlias = tuple[str, int]
+type Address = tuple[str, int]
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 60

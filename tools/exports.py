@@ -5,8 +5,6 @@
 The script reads the source code instead of importing it, because the package may need these lists to be imported.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess
@@ -47,23 +45,12 @@ def format_exports(modules: dict[str, str]) -> str:
 
 
 def format_lazy_exports(modules: dict[str, str]) -> str:
-    """Return the top-level imports of these names, and the table that also lists the handwritten imports above them."""
+    """Return the top-level imports of these names, and an `__all__` that also lists the handwritten imports."""
     handwritten, _, _ = (PACKAGE / "__init__.py").read_text(encoding="utf-8").partition("# Generated")
-    (block,) = [statement for statement in ast.parse(handwritten).body if isinstance(statement, ast.If)]
-    found = {
-        alias.name: str(line.module) for line in block.body if isinstance(line, ast.ImportFrom) for alias in line.names
-    }
-    names: dict[str, list[str]] = {}
-    for name, module in sorted((found | modules).items()):
-        names.setdefault(module.removeprefix("mesh_storage."), []).append(name)
-    table = ""
-    for module in sorted(names):
-        parts = textwrap.wrap(" ".join(names[module]), 110 - len(module), drop_whitespace=False)
-        table += f"{module!r}: {' '.join(map(repr, parts))},\n"
-    imports = "".join(f"    from {module} import {name}\n" for name, module in modules.items())
-    listed = textwrap.indent(textwrap.fill(" ".join(f'"{name}",' for name in sorted(found | modules)), 116), "    ")
-    code = format_code(f"if TYPE_CHECKING:\n{imports}\n_EXPORTS = {{{table}}}\n")
-    return f"{code}__all__ = [  # noqa: RUF022\n{listed}\n]  # fmt: skip\n"
+    lines = [statement for statement in ast.parse(handwritten).body if isinstance(statement, ast.ImportFrom)]
+    found = {alias.name for line in lines for alias in line.names if alias.asname is None}
+    imports = "".join(f"lazy from {module} import {name}\n" for name, module in modules.items())
+    return format_code(f"# isort: split\n{imports}\n__all__ = {sorted({*found, *modules})}\n")
 
 
 def build_blocks() -> dict[Path, str]:

@@ -3,8 +3,6 @@
 An existing file is never changed, because it may have been released.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from mesh_storage._changes.types import WATCHED

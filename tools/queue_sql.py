@@ -5,8 +5,6 @@
 The formatter changes only whitespace. The available SQL formatters either rewrite expressions or reject `:name`.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re
@@ -15,7 +13,7 @@ from collections.abc import Callable, Iterator
 from importlib import import_module
 from itertools import pairwise, product
 from types import ModuleType
-from typing import TypeAlias, get_args
+from typing import get_args
 
 from mesh_storage._postgres.statement import InsertTemplate, Statement, StatementVariants
 from mesh_storage._queue.types import State
@@ -59,7 +57,7 @@ CLAUSES = re.compile(
 CONTINUING = ("DISTINCT", "DELETE", "LEFT", "CROSS", "FULL", "FOR", "DO")
 """After these words, a keyword does not begin a clause."""
 
-Term: TypeAlias = "str | list[Term]"
+type Term = str | list[Term]
 """A token, or the terms between a pair of parentheses."""
 
 

@@ -1,7 +1,5 @@
 """Describe the default values of the model factories in `mesh_storage.testing`."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

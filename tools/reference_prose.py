@@ -4,8 +4,6 @@ The reference has each summary and description. It only names the parameters, er
 repeat their names. Editors show the whole docstring.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap

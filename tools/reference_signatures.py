@@ -1,7 +1,5 @@
 """Format the signatures of the reference as a caller sees them."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import re

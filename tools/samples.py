@@ -10,8 +10,6 @@ supported PostgreSQL version can load. The samples are written to tests/stored, 
 - `expected.json`: the values that the release read, and the cursors that it returned.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

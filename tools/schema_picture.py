@@ -1,7 +1,5 @@
 """Draw tables as an SVG entity-relationship diagram, with foreign keys in crow's foot notation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape

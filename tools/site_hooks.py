@@ -1,7 +1,5 @@
 """Hooks for the site that `make docs` builds. They add the top-level documents and rewrite relative links."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

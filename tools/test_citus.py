@@ -3,8 +3,6 @@
 python -m tools.test_citus [--mode coordinator|direct] [pytest arguments]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

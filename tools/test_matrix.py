@@ -5,8 +5,6 @@ python tools/test_matrix.py [--require] [--install] [VERSION ...] [-- pytest arg
 `--install` installs a missing version from conda-forge into build/programs, with micromamba, mamba or conda.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -5,8 +5,6 @@ python tools/test_versions.py [lowest] [newest] [-- tests to run instead of the 
 Each set of versions has a virtual environment in build/versions, where only changed packages are reinstalled.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

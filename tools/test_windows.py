@@ -6,8 +6,6 @@ On Linux, Windows Python is installed in build/windows, and runs under Wine agai
 the tests run with the current interpreter, against the server at MESH_STORAGE_TEST_URL.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform

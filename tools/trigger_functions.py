@@ -3,8 +3,6 @@
 To change a function, edit it here, and put its statement in the part `triggers` of a new revision's file.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Handwritten SQL for the plain psycopg baseline, with the same conflict handling as the library's SQL."""
 
-from __future__ import annotations
-
 STORE_MESSAGE = """
     INSERT INTO mesh_messages (id, from_node, to_node, content) VALUES (%s, %s, %s, %s)
     ON CONFLICT DO NOTHING RETURNING timestamp, created_at

@@ -1,7 +1,5 @@
 """The counted calls in handwritten SQL. Each one borrows a connection from a psycopg pool, and returns named tuples."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

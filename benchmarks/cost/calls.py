@@ -1,7 +1,5 @@
 """The calls that are counted, and the rows that they need."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Callable

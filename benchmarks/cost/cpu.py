@@ -1,7 +1,5 @@
 """Time the client CPU of repository calls, of the same calls in the previous release, and of a plain Session."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

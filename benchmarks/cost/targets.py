@@ -1,7 +1,5 @@
 """The limits for the counts and the CPU time of each call."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Find the largest fleet that one server holds, or run given sizes. benchmarks/README.md has the method."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

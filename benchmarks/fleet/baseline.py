@@ -1,7 +1,5 @@
 """The same service without the library: one prepared statement per event on a psycopg pool, and LISTEN/NOTIFY."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress

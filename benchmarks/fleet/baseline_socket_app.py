@@ -1,7 +1,5 @@
 """Serve the psycopg service over WebSockets, with the protocol and the server options of docs/websockets.md."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncGenerator

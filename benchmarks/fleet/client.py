@@ -1,7 +1,5 @@
 """A client process, which plays its share of the nodes and answers the coordinator's requests."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

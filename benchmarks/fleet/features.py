@@ -1,7 +1,5 @@
 """The features of a production service, each set up as the manual teaches."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import AsyncGenerator

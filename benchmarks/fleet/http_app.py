@@ -1,7 +1,5 @@
 """The service of docs/long-polling.md, with its waits, shutdown and command, and the periodic task of docs/tasks.md."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """A minimal HTTP client for the nodes, which leaves the CPU to the service that it measures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Start and restart the HTTP processes of a run."""
 
-from __future__ import annotations
-
 import resource
 import signal
 import socket

@@ -1,7 +1,5 @@
 """A fleet service that makes one direct call of the library for each event."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable
 from contextlib import asynccontextmanager
 

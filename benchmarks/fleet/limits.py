@@ -1,7 +1,5 @@
 """Check a command's latency and the capacity against the psycopg service and the previous release, in one run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path

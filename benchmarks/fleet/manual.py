@@ -1,7 +1,5 @@
 """Run the example services with the manual's commands, so that the benchmark measures what readers run."""
 
-from __future__ import annotations
-
 import re
 import sys
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Let commands queue up behind their ordering keys, and check the order in which they arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

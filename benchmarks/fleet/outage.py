@@ -1,7 +1,5 @@
 """Record what a worker's outage does to the nodes of that worker, and to the nodes of the other workers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

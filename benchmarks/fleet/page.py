@@ -1,7 +1,5 @@
 """Generate the fleet's tables, including the arithmetic of the manual's example."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

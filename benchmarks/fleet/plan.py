@@ -1,7 +1,5 @@
 """The parameters of a run, and the schedule of its events."""
 
-from __future__ import annotations
-
 import math
 import struct
 from dataclasses import dataclass

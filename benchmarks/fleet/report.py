@@ -1,7 +1,5 @@
 """The results of runs, their JSON file, and the chart of docs/scaling.md."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Send one command to every online WebSocket device, and check that each result is stored."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

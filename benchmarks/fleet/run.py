@@ -1,7 +1,5 @@
 """Coordinate the client processes through one run, and search for the largest fleet that holds."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Measurements whose size does not depend on the number of events."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Project a Citus cluster's capacity from a run at equal load per server, with a single server as the control."""
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """The servers of a benchmark, and a scratch database for each run."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 import uuid

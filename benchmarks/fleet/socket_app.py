@@ -1,7 +1,5 @@
 """Run the service of docs/websockets.md, with the code and the command that the manual shows."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Minimal WebSocket devices with the protocol of docs/websockets.md, which leave the CPU to the service."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """The tokens of docs/long-polling.md. Only service processes import it, because it adds a table to `Base`."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

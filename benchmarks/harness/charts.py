@@ -1,7 +1,5 @@
 """Draw SVG charts of cost by table size, and of heartbeat throughput by number of callers."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

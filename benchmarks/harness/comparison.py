@@ -1,7 +1,5 @@
 """Run the same workload alternately with the library and with baseline implementations, and compare their costs."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The benchmark database: a bundled PostgreSQL server on disk, with default durability and prefilled tables."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 from collections.abc import Generator, Iterable

@@ -4,8 +4,6 @@ The proxy runs in a separate process, so it does not compete with the benchmark 
 authentication, so use it only for a temporary server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import subprocess

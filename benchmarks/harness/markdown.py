@@ -1,7 +1,5 @@
 """Format Markdown tables, and replace the generated tables of a documentation page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 

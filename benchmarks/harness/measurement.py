@@ -1,7 +1,5 @@
 """The result of a benchmark that reports one number."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Read the memory usage and CPU time of processes from Linux's /proc, and kill process trees."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

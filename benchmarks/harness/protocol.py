@@ -1,7 +1,5 @@
 """Count statements and round trips in libpq's protocol trace, which psycopg offers only on Linux."""
 
-from __future__ import annotations
-
 import gc
 import os
 import tempfile

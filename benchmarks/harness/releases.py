@@ -1,7 +1,5 @@
 """Run this tree's benchmark code in processes that import another release of the library."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The sample values that both the library and the baselines store."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

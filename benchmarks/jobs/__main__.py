@@ -1,7 +1,5 @@
 """Compare the client CPU of common jobs with a plain Session's, and check it against their limits."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import re

@@ -1,7 +1,5 @@
 """The jobs of the async API. A `_plain` function is the AsyncSession's side."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -3,8 +3,6 @@
 A `_plain` function is the Session's side.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from sqlalchemy import select

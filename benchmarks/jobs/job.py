@@ -1,7 +1,5 @@
 """A job, and the ways to run its two sides in a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The limits of the jobs. A job without its own limit counts only toward the mean."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Time both sides of a job, count their traffic, and check that they do the same work."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

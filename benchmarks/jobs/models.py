@@ -1,7 +1,5 @@
 """The application's models that the jobs use, and the rows that they start with."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

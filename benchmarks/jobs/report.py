@@ -1,7 +1,5 @@
 """Format the results of the jobs as a Markdown table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks.harness import markdown

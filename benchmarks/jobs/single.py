@@ -1,7 +1,5 @@
 """The jobs that read or write one object in a unit of work. A `_plain` function is the Session's side."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The jobs that start a storage, a test's database or a process. A `_plain` function is SQLAlchemy's side."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The steps that several jobs share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Start the temporary server, and connect all jobs to it."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """Check the latency between processes and the cost of notifications against their targets."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """The ways in which a payload can travel from a writer to readers in another process."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import multiprocessing

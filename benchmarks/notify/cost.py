@@ -1,7 +1,5 @@
 """Measure what notifications cost writers and a fleet, and what idle readers cost the server."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

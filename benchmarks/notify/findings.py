@@ -1,7 +1,5 @@
 """The results of the measurements, with their targets, as a file and as a table."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Measure the time from a writer's call until readers in another process have its payload."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import os

@@ -1,7 +1,5 @@
 """Compare the latency of a cache hit with a database read. Both use Unix sockets."""
 
-from __future__ import annotations
-
 import statistics
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Queue benchmarks, in which four processes drain a queue using the library, plain psycopg or another queue library."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import itertools

@@ -4,8 +4,6 @@ Every call is one durable transaction, and every implementation has 10 connectio
 asyncpg is measured if it is installed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

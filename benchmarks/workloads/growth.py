@@ -1,7 +1,5 @@
 """Measure how the cost of a call changes as the tables grow, compared with plain psycopg on the same tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

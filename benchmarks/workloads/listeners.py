@@ -1,7 +1,5 @@
 """Measure the client CPU of a direct `state.get` with one empty listener, relative to the call without one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 The benchmark fills a bundled server that runs in RAM.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Sequence

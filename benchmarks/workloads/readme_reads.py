@@ -1,7 +1,5 @@
 """Read a message in the two ways that the README shows, compared with the ORM on the same terms."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from functools import partial

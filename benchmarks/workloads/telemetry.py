@@ -1,7 +1,5 @@
 """Measure the overhead of metrics and spans per call, using the in-memory reader of the OpenTelemetry SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Workloads that run in eight concurrent threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager

@@ -3,8 +3,6 @@
 The benchmark measures the server's CPU time, which is least affected by other load on the machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import psycopg

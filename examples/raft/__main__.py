@@ -3,8 +3,6 @@
 python -m raft PORT PORT_OF_ANOTHER ...
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -1,7 +1,5 @@
 """RPCs between the server processes. Each request and response is one line of JSON over a localhost connection."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping

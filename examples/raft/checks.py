@@ -1,7 +1,5 @@
 """Check the issued tickets and the servers' logs for violations of Raft's guarantees."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple

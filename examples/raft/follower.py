@@ -4,17 +4,15 @@ Each handler commits its transaction before it responds, so its promises are dur
 restarted resumes from the committed state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TypeAlias, TypedDict
+from typing import TypedDict
 
 from mesh_storage import ConflictError
 from mesh_storage.aio import AsyncMeshStorage
 from raft.tickets import Tickets
 
-Entry: TypeAlias = tuple[int, int, str | None]
+type Entry = tuple[int, int, str | None]
 """A log entry: the term, the index, and the person requesting a ticket (None for a leader's initial no-op entry)."""
 
 

@@ -3,8 +3,6 @@
 A leader steps down when it finds a later term in its own database or in a follower's response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

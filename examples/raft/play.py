@@ -5,8 +5,6 @@
 Each server has a separate database in a temporary directory, which is deleted at the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

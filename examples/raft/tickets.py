@@ -1,7 +1,5 @@
 """The state machine, which issues sequential ticket numbers like a dispenser in a waiting room."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -5,8 +5,6 @@
 With --play, the process also simulates the nodes of a network, so that the status page has data to show.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -1,7 +1,5 @@
 """An application table in the same database that records when nodes stopped and resumed sending heartbeats."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from sqlalchemy import ForeignKey, Index, func, select, text

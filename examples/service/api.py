@@ -1,7 +1,5 @@
 """The HTTP API for joining nodes, reporting their state, configuring links and settings, and exchanging messages."""
 
-from __future__ import annotations
-
 import time
 from decimal import Decimal
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The FastAPI application, which migrates the database, starts the background tasks, and reports its health."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator

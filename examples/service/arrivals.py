@@ -1,7 +1,5 @@
 """Message delivery: the queue, its handler, and an application table that records the delivered messages."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

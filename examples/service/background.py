@@ -1,7 +1,5 @@
 """The service's background tasks: message delivery, node alerts, maintenance and leader election."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """Collect the data for the status page. Everything except the best routes is read from one snapshot."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mesh_storage import Node

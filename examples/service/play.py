@@ -1,7 +1,5 @@
 """Simulate the nodes of a network over HTTP. The nodes send heartbeats and messages, and occasionally fail."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

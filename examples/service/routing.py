@@ -1,7 +1,5 @@
 """Compute the best routes between all nodes from the configured routes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@ tests/telemetry/test_bulk_recording.py compares both ways. Without `_aggregate`,
 nodes in `python -m benchmarks.fleet --features metrics`, whereas it held 42,000 with it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress

@@ -4,8 +4,6 @@ Each process reads the list of changes directly from the database, not from Redi
 Redis is flushed, restarts with old data or loses writes, although they may be slower.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -1,11 +1,16 @@
 """Create redis-py clients for the sync and async APIs."""
 
-from __future__ import annotations
-
 import asyncio
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
+
+lazy from redis import Redis
+lazy from redis.asyncio import Redis as AsyncRedis
+lazy from redis.asyncio.retry import Retry as AsyncRetry
+lazy from redis.backoff import NoBackoff
+lazy from redis.exceptions import MovedError, RedisError
+lazy from redis.retry import Retry
 
 from mesh_storage._util.extras import describe_extra
 from mesh_storage.errors import ConfigurationError, InvalidInputError
@@ -24,7 +29,7 @@ _SUPPORTED_PARAMETERS = (
 """
 
 
-Address: TypeAlias = tuple[str, int]
+type Address = tuple[str, int]
 """The host and port of a Redis Cluster node."""
 
 
@@ -34,18 +39,12 @@ def connect(url: str, node: Address | None = None) -> Any:
     If `node` is given, the client connects to that cluster node.
     """
     _check(url)
-    from redis import Redis
-    from redis.retry import Retry
-
     return _new_client(Redis, Retry, url, node)
 
 
 def connect_async(url: str, node: Address | None = None) -> Any:
     _check(url)
-    from redis.asyncio import Redis
-    from redis.asyncio.retry import Retry
-
-    return _Timed(_new_client(Redis, Retry, url, node))
+    return _Timed(_new_client(AsyncRedis, AsyncRetry, url, node))
 
 
 class _Timed:
@@ -68,8 +67,6 @@ class _Timed:
 
 def moved_to(error: Exception) -> Address | None:
     """Return the address of the cluster node named in a MOVED error, or None for any other error."""
-    from redis.exceptions import MovedError
-
     moved: Any = error
     return (str(moved.host), int(moved.port)) if isinstance(error, MovedError) else None
 
@@ -83,9 +80,6 @@ def _check(url: object) -> None:
 
 def _new_client(client_class: Any, retry_class: Any, url: str, node: Address | None) -> Any:
     """Create a Redis client. If the URL is invalid, the error names the parameter but does not include the URL."""
-    from redis.backoff import NoBackoff
-    from redis.exceptions import RedisError
-
     address, _, query = url.partition("?")
     parameters = [
         parameter

@@ -19,8 +19,6 @@ its own, so such an id is recognized by comparing it with its row's `xmin`, even
 copied id below `xmin` is harmless, because it precedes every cursor of the new database.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from datetime import datetime

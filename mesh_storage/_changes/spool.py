@@ -1,7 +1,5 @@
 """Spool rows to a temporary file, so that a large result is fetched in one pass but not held in memory."""
 
-from __future__ import annotations
-
 import pickle
 import tempfile
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ result, no change is lost or repeated, and a long-running transaction does not d
 The triggers in `schema/triggers/` write the change log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from copy import deepcopy
 from functools import cached_property, lru_cache

@@ -1,7 +1,5 @@
 """Describe the watched tables of the library and the application for `_changes/sql.py`, and load their rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache

@@ -3,11 +3,9 @@
 The triggers in `schema/triggers/` write that format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias, cast
+from typing import Any, NamedTuple, cast
 
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.table_sql import TableStatements
@@ -16,9 +14,9 @@ from mesh_storage.models import ConfigEntry, Mesh, Node, NodeState, Route, Routi
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.base import Versioned
 
-Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any] | Any
+type Entry = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any] | Any
 """An object, or an application table's row by column name."""
-Watchable: TypeAlias = str | type[Any]
+type Watchable = str | type[Any]
 """A repository name, an application table name, or a model class."""
 
 WATCHABLE: dict[str, TableStatements[Any]] = {

@@ -3,8 +3,6 @@
 A layout may be outdated at any time. Every write therefore begins with the guard in alembic/sql/0038.sql.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The map is only used to group and sort rows. Citus routes every row, or the work
 misplace one.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable

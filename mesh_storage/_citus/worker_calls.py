@@ -8,8 +8,6 @@ The functions repeat the rules of `_queue/sql/`, whose templates Citus can route
 time.
 """
 
-from __future__ import annotations
-
 import threading
 
 from mesh_storage._nodes.sql import NODE_STATES

@@ -1,7 +1,5 @@
 """Batched writes of key-value entries: `node_states.put`, `node_states.merge` and `state.put`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
@@ -16,7 +14,7 @@ from mesh_storage._mapping.table_sql import KeyValueStatements
 from mesh_storage._nodes.sql import MERGE_MANY, NODE_STATES
 from mesh_storage._postgres.statement import Row, Statement, index_by_key
 
-Item = tuple[str, Any, timedelta | None]
+type Item = tuple[str, Any, timedelta | None]
 """The key, the value and the validated time to live."""
 _NO_ENTRY = (None, None, None, None)
 _JSONB_VERSION = "\x01"

@@ -3,8 +3,6 @@
 A schedule is stored as JSON in an entry of the shared state.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

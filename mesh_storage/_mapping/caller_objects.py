@@ -15,7 +15,7 @@ from mesh_storage._postgres.statement import Row
 from mesh_storage.models.base import READER
 from mesh_storage.models.runtime import RUNTIME_MODELS
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 
 class CallerObjects:

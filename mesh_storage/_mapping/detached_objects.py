@@ -4,8 +4,6 @@ After `uow.nodes.update(node)` with an object from outside, or after `uow.sessio
 `node.port = 1`. The caller may expect that it does, so the commit raises unless another write has stored the edit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from operator import call
@@ -22,7 +20,7 @@ from mesh_storage._mapping.snapshots import Scopes
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 ARGUMENT = (
     "after the object was passed to a write, which has copied it; change the object that put() or update() returns, "

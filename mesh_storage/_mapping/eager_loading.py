@@ -1,7 +1,5 @@
 """Eager loading for the `load` argument, with one statement per relationship for a whole page of objects."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any, cast

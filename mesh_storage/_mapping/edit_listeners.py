@@ -1,7 +1,5 @@
 """The attribute listeners that report the edits of objects outside a Session, or refuse them."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from weakref import WeakSet
@@ -17,7 +15,7 @@ from mesh_storage._util.callers import EDITING
 from mesh_storage.models.runtime import RUNTIME_MODELS
 from mesh_storage.models.shared_objects import check_not_shared
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 _watched = WeakSet[Mapper[Any]]()
 

@@ -1,7 +1,5 @@
 """Refuse a commit that would lose the edit of a runtime entry, which is outside the Session and its flushes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple, cast

@@ -4,8 +4,6 @@ A batch joins the table with the wanted values, each cast exactly as the paramet
 decides which row belongs to which value, even if the column has another type or collation than its model declares.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache

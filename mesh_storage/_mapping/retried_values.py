@@ -1,7 +1,5 @@
 """Refuse a retry that would repeat an edit of an outside object, because the rollback could not undo that edit."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from sqlalchemy.orm import InstanceState

@@ -1,11 +1,10 @@
 """The filters that select nodes, which `listing.py` converts to SQL, and the directions that select their routes."""
 
-from __future__ import annotations
-
 import inspect
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterable
 from types import EllipsisType
-from typing import Any, Literal, TypeAlias, TypedDict, get_args
+from typing import Any, Literal, TypedDict, get_args
 
 import sqlalchemy as sa
 
@@ -15,12 +14,12 @@ from mesh_storage._nodes.selectors import Selector
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Route
 
-NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
+NodeOrder = Literal["id", "name", "created", "last_seen"]
 """The named sort orders for nodes."""
 
 ROUTES = model_of(Route)
 
-RouteDirection: TypeAlias = Literal["out", "in", "both"]
+RouteDirection = Literal["out", "in", "both"]
 """The direction of a route as seen from a node."""
 _DIRECTIONS = get_args(RouteDirection)
 
@@ -56,11 +55,11 @@ def check_mesh_id(mesh_id: str | EllipsisType | None) -> dict[str, str | None]:
 
 def takes_filters[Method: Callable[..., Any]](method: Method) -> Method:
     """Spell out `**filters` in a method's signature, for `help()`, mocks and the reference."""
-    signature = inspect.signature(method)
+    signature = inspect.signature(method, annotation_format=Format.STRING)
     self, criteria, *options, _ = signature.parameters.values()
     filters = [
-        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=..., annotation=hint.__forward_arg__)
-        for name, hint in NodeFilters.__annotations__.items()
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=..., annotation=hint)
+        for name, hint in get_annotations(NodeFilters, format=Format.STRING).items()
     ]
     vars(method)["__signature__"] = signature.replace(parameters=[self, criteria, *filters, *options])
     return method

@@ -1,16 +1,14 @@
 """Parse label selectors: mappings, and strings in Kubernetes' syntax with optional quoting of values."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple, TypeAlias, cast
+from typing import Any, NamedTuple, cast
 
 from mesh_storage._mapping import validation
 from mesh_storage.errors import InvalidInputError
 
-Selector: TypeAlias = str | Mapping[str, str | Collection[str]]
+type Selector = str | Mapping[str, str | Collection[str]]
 """Selects nodes by label. See docs/labels.md."""
 
 _MAX_LENGTH = 16_384

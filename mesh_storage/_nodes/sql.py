@@ -9,8 +9,6 @@ remove the remaining rows: leased and expired deliveries, rows on Citus workers 
 the data under a name whose last nodes are deleted concurrently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

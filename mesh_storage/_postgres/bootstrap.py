@@ -1,10 +1,8 @@
 """Determine the database server from the settings, and start the local server if the settings select it."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 
@@ -23,9 +21,7 @@ from mesh_storage._postgres.connect.url import BUNDLED_SCHEMES
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.settings import Settings, settings_of
 from mesh_storage.settings.env_vars import Variables
-
-if TYPE_CHECKING:  # This module is imported on demand at run time.
-    from mesh_storage._postgres.embedded.server import EmbeddedServer
+lazy from mesh_storage._postgres.embedded.server import EmbeddedServer
 
 _PROBE_TIMEOUT_S = 2.0
 
@@ -129,8 +125,6 @@ def _open_embedded(settings: Settings, *, create: bool, space: int, major: int |
     if not url.startswith(BUNDLED_SCHEMES):
         return None
     scheme, _, rest = url.partition(":")
-    from mesh_storage._postgres.embedded.server import EmbeddedServer
-
     if scheme == "memory":
         if rest not in ("", "//"):
             raise ConfigurationError("invalid setting 'url': nothing may follow memory:; use embedded: with a path")

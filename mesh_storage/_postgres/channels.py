@@ -7,8 +7,6 @@ transaction, NOTIFY would hold a server-wide lock until the commit has reached t
 concurrent writers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import lru_cache
@@ -17,7 +15,7 @@ from zlib import crc32
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.table_names import TABLES
 
-Channels = frozenset[str]
+type Channels = frozenset[str]
 
 NO_CHANNELS: Channels = frozenset()
 _OF_RECEIVERS = [f"mesh_storage_{number}" for number in range(256)]

@@ -4,8 +4,6 @@ Errors are classified by SQLSTATE and constraint name (PostgreSQL manual, append
 classified by its message, because libpq does not report its SQLSTATE.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import re

@@ -8,8 +8,6 @@ floats to integers. This module can be removed once a JSON library rejects every
 trip.
 """
 
-from __future__ import annotations
-
 import json
 import marshal
 import math

@@ -8,8 +8,6 @@ The thread runs only while it has work, because a server that forks without Pyth
 waits for the GIL. The connection stays open for the next thread.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os
@@ -62,7 +60,7 @@ _GIVE_WAY_S = 30.0
 _JOIN_S = 0.5
 """How long a caller waits for the thread to end. If the server is slow, the thread finishes alone."""
 
-Wake = Callable[[set[str]], object]
+type Wake = Callable[[set[str]], object]
 """A function that the notifier's thread calls with the channels that were notified."""
 
 

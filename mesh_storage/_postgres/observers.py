@@ -1,7 +1,5 @@
 """Observe pools and units of work: the protocols that `telemetry` implements, and the log of slow units of work."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ The commands that apply and restore the settings travel in the pipeline of one s
 reach other SQL, and no connection has to remember whether it has them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import cache
@@ -29,7 +27,7 @@ _MAY_SORT = (
 )
 _ON_WORKERS = frozenset({"mesh_messages", "mesh_deliveries", "mesh_delivery_lanes", "mesh_outcomes"})
 
-Commands = Sequence[bytes]
+type Commands = Sequence[bytes]
 
 
 def _build_assignments(values: dict[str, str], source: str = "") -> bytes:

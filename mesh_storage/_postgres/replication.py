@@ -5,8 +5,6 @@ Internals"). The timeline is needed because the same LSN refers to different dat
 LSN.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Literal, NamedTuple

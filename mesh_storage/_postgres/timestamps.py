@@ -1,7 +1,5 @@
 """Adapters for times that lie outside the range of Python's `datetime`, or must not depend on the time zone."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Batched direct calls of the queue: `store`, `send`, `ack`, `nack`, and `claim` for one receiver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
@@ -36,7 +34,7 @@ from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import Message
 from mesh_storage.models.base import mark_stored
 
-Item = tuple[Message, timedelta | None, timedelta | None, str | None]
+type Item = tuple[Message, timedelta | None, timedelta | None, str | None]
 """The message, and its validated delay, time until expiry and ordering key."""
 
 _PARAMETERS = (*store_sql.CHECKS, "delay", "expires", "key", "position")

@@ -1,7 +1,5 @@
 """Validate the options of `consume`, track the calls of its handler, and log their failures."""
 
-from __future__ import annotations
-
 import logging
 import os
 import traceback
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol, TypeAlias
+from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from mesh_storage._mapping import validation
@@ -26,7 +24,7 @@ _MIN_LEASE_S = 0.1
 _REASON_LENGTH = 1_000
 _PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 
-LeaseId: TypeAlias = tuple[str, str, int]
+type LeaseId = tuple[str, str, int]
 """The receiver, message id and token of a claim."""
 
 

@@ -4,8 +4,6 @@ Each claimed or deleted row leaves a dead index entry until vacuum removes it, a
 prevents that cleanup. A scan from the beginning of the index has to read all of the dead entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Build a send as an ordinary SQLAlchemy statement, for a transaction that the application owns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import sqlalchemy as sa

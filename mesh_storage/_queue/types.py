@@ -3,15 +3,13 @@
 A device can pass a receipt to any process. A receipt is not a secret and does not authenticate its holder.
 """
 
-from __future__ import annotations
-
 import base64
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 from zlib import crc32
 
 from mesh_storage._mapping import validation
@@ -26,7 +24,7 @@ LEASE = timedelta(seconds=30)
 """The default lease duration."""
 MAX_ATTEMPTS = 1_000_000
 _MAX_RECEIVERS = 10_000
-State: TypeAlias = Literal["due", "delayed", "leased", "waiting", "dead"]
+State = Literal["due", "delayed", "leased", "waiting", "dead"]
 """The state of an unacknowledged delivery. A `delayed` one may await a retry, and a `waiting` one is blocked by its
 key.
 """
@@ -66,7 +64,7 @@ class Delivery:
         return encode_receipt(self.receiver, get_message_id(self), self.token)
 
 
-Claims: TypeAlias = Iterable[Delivery | str] | Delivery | str
+type Claims = Iterable[Delivery | str] | Delivery | str
 """Claimed deliveries or their receipts."""
 
 

@@ -11,8 +11,6 @@ without updating the state row. After such a write, the indexes are read from th
 corrects the state row.
 """
 
-from __future__ import annotations
-
 import re
 
 from mesh_storage._mapping import validation

@@ -1,7 +1,5 @@
 """What a Raft server persists: its hard state, its latest snapshot, and log entries as validated column arrays."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Validate arguments that are not stored: durations in seconds or as a `timedelta`, flags, and callbacks."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from annotationlib import Format
@@ -11,11 +9,10 @@ from datetime import timedelta
 from functools import partial
 from itertools import starmap
 from types import FunctionType
-from typing import TypeAlias
 
 from mesh_storage.errors import InvalidInputError
 
-Duration: TypeAlias = float | timedelta
+type Duration = float | timedelta
 """A duration, given in seconds or as a `timedelta`."""
 
 DAY_S = 86_400

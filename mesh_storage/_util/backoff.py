@@ -3,8 +3,6 @@
 See M. Brooker, "Exponential Backoff And Jitter".
 """
 
-from __future__ import annotations
-
 import random
 
 

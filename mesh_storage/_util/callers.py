@@ -1,7 +1,5 @@
 """Find the application code that called the library and its open unit of work, and report each mistake in it once."""
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ The clock cannot be set or frozen. Test tools that freeze time replace the funct
 references them, but they do not find a function that is wrapped in a `partial`.
 """
 
-from __future__ import annotations
-
 from mesh_storage._util import platforms
 
 now = platforms.monotonic_clock

@@ -6,8 +6,6 @@ although they leave no garbage, and a process once spent 60% of its time in coll
 module therefore waits until the memory in use has really grown.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import sys

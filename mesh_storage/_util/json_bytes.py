@@ -1,7 +1,5 @@
 """Convert between JSON and the bytes of a message or a result. A value reads back equal, or is rejected."""
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Everything that the library does differently on Linux, macOS and Windows. Other modules do not test the platform."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Run a function in a thread that its caller may abandon."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

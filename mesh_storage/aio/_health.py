@@ -1,7 +1,5 @@
 """Check the health of the primary and its replicas concurrently."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from functools import partial

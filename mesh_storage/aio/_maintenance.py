@@ -1,7 +1,5 @@
 """One run of `MeshStorage.maintain`: a single pass over each kind of row, with a short transaction for each step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 
@@ -11,7 +9,7 @@ from mesh_storage._postgres.statement import Row
 from mesh_storage._queue.scan_hints import FIRST, MessagePosition
 from mesh_storage.aio._unit_of_work_context import AsyncUnitOfWorkContext
 
-Begin = Callable[[], AsyncUnitOfWorkContext]
+type Begin = Callable[[], AsyncUnitOfWorkContext]
 
 
 async def run_maintenance(

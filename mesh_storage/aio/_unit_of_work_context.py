@@ -1,7 +1,5 @@
 """The `with` block of a unit of work, which acquires a transaction from the pool and always releases it."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import AbstractAsyncContextManager
 from functools import partial

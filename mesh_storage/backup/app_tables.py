@@ -1,7 +1,5 @@
 """Record the state of the application's tables in a manifest, and compare it with the target of a restore."""
 
-from __future__ import annotations
-
 import psycopg
 
 from mesh_storage.backup.catalog import Name

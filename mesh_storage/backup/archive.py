@@ -3,8 +3,6 @@
 An entry whose object exists is left out, so the same steps recover an empty database and overwrite a used one.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection, Generator, Mapping

@@ -1,14 +1,11 @@
 """Validate the arguments of backup, restore and verify."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
 
 from mesh_storage._postgres.bootstrap import opened
 from mesh_storage._postgres.connect.target import Server
@@ -34,7 +31,7 @@ class Progress:
     """The total number of items (rows, files or indexes) in this step."""
 
 
-Report: TypeAlias = Callable[[Progress], None]
+type Report = Callable[[Progress], None]
 """A progress callback of a backup or restore."""
 
 

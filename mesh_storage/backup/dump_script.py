@@ -1,7 +1,5 @@
 """Parse the SQL scripts that pg_dump and pg_restore write. Statements stay in the encoding of the archive."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import takewhile

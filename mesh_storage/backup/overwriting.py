@@ -4,15 +4,13 @@ Objects that would block or slow down the load are dropped and recreated in the 
 VALID constraints, and indexes that have no dependents. Triggers are disabled during the load.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time
 from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import psycopg
 
@@ -35,7 +33,7 @@ from mesh_storage.schema.triggers import library_tables as library_triggers
 logger = logging.getLogger("mesh_storage")
 
 UNCHANGED = "nothing was changed"
-_Dropped: TypeAlias = list[tuple[str, str]]
+type _Dropped = list[tuple[str, str]]
 """The names of dropped objects, each paired with the SQL that recreates the object."""
 
 _EXCLUSIVE = "ACCESS EXCLUSIVE"

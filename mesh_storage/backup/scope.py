@@ -5,8 +5,6 @@ refers to, and the tables that the caller has not named. pg_dump has no option t
 so the manifest lists the entries that a restore must skip.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence

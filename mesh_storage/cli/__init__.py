@@ -4,8 +4,6 @@ Slow imports are deferred until a command runs, so that `--help` and `--version`
 implemented in `backup_commands.py`, `schema_commands.py`, `server_commands.py` and `data/`.
 """
 
-from __future__ import annotations
-
 import argparse
 import atexit
 import gc

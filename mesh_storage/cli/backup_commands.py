@@ -1,7 +1,5 @@
 """`mesh-storage backup`, `restore` and `verify`."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

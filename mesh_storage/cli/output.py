@@ -1,13 +1,17 @@
 """The exit codes of the command line, safe printing to a terminal, and its progress bar."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import Any, TextIO, TypeAlias
+from typing import Any, TextIO
+
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn
+
+lazy from mesh_storage._redaction import printable
+lazy from mesh_storage._util.platforms import is_broken_pipe
 
 
 class Exit(IntEnum):
@@ -29,15 +33,12 @@ class Exit(IntEnum):
     TERMINATED = 143
 
 
-Answer: TypeAlias = tuple[Exit, dict[str, Any], str | None]
+type Answer = tuple[Exit, dict[str, Any], str | None]
 """A command's result: the exit code, the fields for JSON output, and the text for plain output, if any."""
 
 
 def show(text: str, *, error: bool = False) -> None:
     """Print a string, escaping characters that are unprintable or that the terminal's encoding cannot represent."""
-    from mesh_storage._redaction import printable
-    from mesh_storage._util.platforms import is_broken_pipe
-
     stream = sys.stderr if error else sys.stdout
     encoding = stream.encoding or "utf-8"
     try:
@@ -60,9 +61,6 @@ def progress_bar(first_step: str) -> Generator[Callable[[str, int, int], None]]:
     if not sys.stderr.isatty():
         yield lambda _step, _done, _total: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn
-
     columns = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), MofNCompleteColumn()
     with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
         task = bar.add_task(first_step, total=None)

@@ -1,7 +1,5 @@
 """`mesh-storage schema`, `upgrade`, `downgrade`, `roles`, `repair` and `distribute`."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import asdict
 

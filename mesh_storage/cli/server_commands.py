@@ -1,7 +1,5 @@
 """`mesh-storage health`, `maintain`, `verify-log` and `psql`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,12 +1,10 @@
 """Accept a storage of either API, without importing the async one, which needs an extra."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.sync.storage import MeshStorage
-
-if TYPE_CHECKING:
-    from mesh_storage.aio import AsyncMeshStorage
+lazy from mesh_storage.aio import AsyncMeshStorage
 
 type Storage = MeshStorage | AsyncMeshStorage
 

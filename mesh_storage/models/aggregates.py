@@ -1,7 +1,5 @@
 """The library's aggregates. Backups, grants, health checks, gauges, the change feed and the reference use this list."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from mesh_storage.models import infrastructure, runtime

@@ -1,7 +1,5 @@
 """Construct runtime entries, which stay outside the Session, and report their edits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from inspect import isfunction
 from typing import Any, Literal

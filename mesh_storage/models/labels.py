@@ -4,8 +4,6 @@
 SQLAlchemy's `MutableDict` is not used, because its load listener would take every read of a node off the fast path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from inspect import getattr_static

@@ -1,7 +1,5 @@
 """Tell an application table from the library table that has the same name, and explain how to separate them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, cast
 

@@ -11,7 +11,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import READER
 from mesh_storage.models.runtime import RUNTIME_MODELS
 
-_MIRROR = object()
+_MIRROR = sentinel("_MIRROR")
 """The value of an entry's `READER` slot. Adding entries to `_shared` would create their instance states."""
 _shared = WeakSet[InstanceState[Any]]()
 

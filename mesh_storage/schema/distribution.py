@@ -3,8 +3,6 @@
 The steps can be resumed after a failure.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext

@@ -1,11 +1,9 @@
 """Find the library tables and the PostgreSQL schema that contains them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 from urllib.parse import quote
 
 import psycopg
@@ -55,7 +53,7 @@ _OVERLOOKED_SCHEMAS = """
     AND NOT EXISTS (SELECT FROM deployed WHERE pg_table_is_visible(oid)) ORDER BY 1
 """
 
-_Path: TypeAlias = Mapping[str, Mapping[str, int]]
+type _Path = Mapping[str, Mapping[str, int]]
 """Maps each schema on the `search_path` to the names and OIDs of its relations. Only relations that have the name of a
 library table are included."""
 

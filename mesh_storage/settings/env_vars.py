@@ -3,8 +3,6 @@
 pydantic-settings reads the values. Without these checks, a mistake could silently select another server.
 """
 
-from __future__ import annotations
-
 import difflib
 import logging
 import os

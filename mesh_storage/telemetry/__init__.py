@@ -1,15 +1,10 @@
 """OpenTelemetry spans and metrics for a storage. docs/telemetry.md lists their names."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from opentelemetry.metrics import MeterProvider
+lazy from opentelemetry.trace import TracerProvider
 
 from mesh_storage._util.extras import describe_extra
 from mesh_storage.errors import ConfigurationError, InvalidInputError
-
-if TYPE_CHECKING:  # OpenTelemetry is an optional dependency.
-    from opentelemetry.metrics import MeterProvider
-    from opentelemetry.trace import TracerProvider
 
 
 class Telemetry:

@@ -4,11 +4,9 @@ A meter ignores the callbacks of an instrument that is already registered. Each 
 created only once, and its callback reads all open pools.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import cache
-from typing import Protocol, TypeAlias
+from typing import Protocol
 from weakref import WeakKeyDictionary, ref
 
 from opentelemetry.metrics import (
@@ -31,7 +29,7 @@ from mesh_storage.version import __version__
 
 _DEFAULT_PORT = "5432"
 
-Attributes = dict[str, AttributeValue]
+type Attributes = dict[str, AttributeValue]
 
 SCOPE = "mesh_storage"
 """The name of the meter and of the tracer."""
@@ -41,7 +39,7 @@ metrics."""
 _BATCH_BUCKETS = (1, 2, 4, 8, 16, 32, 64, 128)
 _STATE = "db.client.connection.state"
 
-Values: TypeAlias = Iterable[tuple[float, Attributes]]
+type Values = Iterable[tuple[float, Attributes]]
 """The values observed for one pool, each paired with the attributes that identify it."""
 
 
@@ -95,7 +93,7 @@ class MetricSource(Protocol):
     def statistic(self, gauge: Gauge) -> Values: ...
 
 
-Read: TypeAlias = Callable[[MetricSource, PoolStatus], Values]
+type Read = Callable[[MetricSource, PoolStatus], Values]
 
 
 def alive[K, V](names: WeakKeyDictionary[K, V]) -> Iterator[tuple[K, V]]:

@@ -1,7 +1,5 @@
 """The OpenTelemetry implementation of `PoolObserver`: it turns the events of one pool into metrics and spans."""
 
-from __future__ import annotations
-
 from collections import deque
 from weakref import WeakKeyDictionary
 

@@ -1,7 +1,5 @@
 """Record a span and a duration metric for each unit of work and for each repository call in it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sized
 from typing import Any, Protocol

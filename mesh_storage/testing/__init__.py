@@ -6,8 +6,6 @@ The databases are on a temporary server in RAM, or at `MESH_STORAGE_TEST_URL`. W
 each is distributed as a single-node Citus cluster, which requires Citus and a superuser.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Generator, Iterator
 from importlib import import_module

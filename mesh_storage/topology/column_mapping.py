@@ -4,8 +4,6 @@ docs/importing.md states the policy. The other modules only apply these decision
 tests/topology/headers.toml freezes their results.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from itertools import takewhile

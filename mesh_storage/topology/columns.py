@@ -1,7 +1,5 @@
 """The columns of topology files: their names here and in other tools, their defaults, and the conversion of values."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable

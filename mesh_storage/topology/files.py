@@ -1,7 +1,5 @@
 """Read a file in the format of its suffix. If it is refused, explain why, and find the options that import it."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import re
@@ -12,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import webencodings
 
@@ -39,9 +37,9 @@ from mesh_storage.topology.records import (
 )
 from mesh_storage.topology.row_validation import Collector
 
-Format: TypeAlias = Literal["csv", "json", "graphml"]
-InputFormat: TypeAlias = Literal["csv", "json", "graphml", "xlsx"]
-Paths: TypeAlias = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
+Format = Literal["csv", "json", "graphml"]
+InputFormat = Literal["csv", "json", "graphml", "xlsx"]
+type Paths = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
 
 _CHUNK_BYTES = 2**20
 _FORMATS: dict[str, Format] = {

@@ -1,7 +1,5 @@
 """Compare the records of a file with the stored rows, and decide which rows to add and which to change."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
@@ -42,10 +40,10 @@ from mesh_storage.topology.row_conversion import NO_ADDRESS
 from mesh_storage.topology.row_validation import Collector, find_siblings, match_suffixes
 
 CHUNK_SIZE = 2000
-_Link = tuple[str, str, Record]
+type _Link = tuple[str, str, Record]
 """The ids of a route's source and target, and its record."""
 _FOREIGN_KEYS = {"meshes": (), "nodes": ("mesh_id",), "routes": ("source_node_id", "target_node_id")}
-_ANY_MESH = object()
+_ANY_MESH = sentinel("_ANY_MESH")
 _NAME_AS_ADDRESS = "a new node gets its name as the address, unless you pass --column ip_address=HEADER"
 _SHARED_NAME = "new nodes share a name with nodes of other meshes: {}; use their ids for heartbeats and messages"
 _IN_A_MESH = "names match existing nodes of a mesh: {}; pass --mesh to import the file as a separate mesh"

@@ -3,19 +3,17 @@
 docs/importing.md lists the limits.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 from mesh_storage.errors import InvalidInputError
 
-Kind: TypeAlias = Literal["meshes", "nodes", "routes"]
-Values: TypeAlias = dict[str, Any]
+Kind = Literal["meshes", "nodes", "routes"]
+type Values = dict[str, Any]
 KINDS: tuple[Kind, ...] = ("meshes", "nodes", "routes")
 ENDS = ("source", "target")
 CONVERT = "convert the file to a flat JSON list of nodes with a name and an ip_address, for example with jq"
@@ -25,9 +23,9 @@ HEADER = "the header"
 """The location of a problem with a whole column."""
 LENIENT = "--lenient"
 CREATE_NODES = "--create-nodes"
-Report: TypeAlias = Callable[[str, int, int], None]
+type Report = Callable[[str, int, int], None]
 """A progress callback, which receives the name of the step, the number of finished rows and the total number."""
-EMPTY = object()
+EMPTY = sentinel("EMPTY")
 """Stands for an empty cell."""
 GENERATED_ID = re.compile(r"n?\d+(::n\d+)*")
 """Matches the ids of networkx, igraph and yEd."""

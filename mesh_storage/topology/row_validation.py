@@ -1,7 +1,5 @@
 """Combine the tables of all files into one topology with unique node names, and collect all of its problems."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
@@ -31,7 +29,7 @@ from mesh_storage.topology.records import (
 )
 from mesh_storage.topology.row_conversion import Findings, Flaw, RowConverter
 
-NodesById = dict[str, Record | None]
+type NodesById = dict[str, Record | None]
 """None marks an id that several nodes have."""
 _AMBIGUOUS_END = Flaw(
     "several nodes are called {value}; refer to one by its id; --lenient links to the first",
@@ -48,7 +46,7 @@ _CONFLICT = Flaw(
     options=(),
 )
 
-NodeKey = tuple[Any, str]
+type NodeKey = tuple[Any, str]
 """The name of a node's mesh, and the node's name."""
 _SUFFIX = re.compile(r" \(([1-9][0-9]{0,6})\)$")
 _STEM_LENGTH = NAME_LENGTH - len(" (1234567)")

@@ -1,7 +1,5 @@
 """Fixtures that run coroutines on an event loop and observe the server through independent connections."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator

@@ -1,7 +1,5 @@
 """The sync and async APIs offer the same classes, and the sync API does not need the async dependencies."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Canceling a task at any `await` leaves no open transaction, leaked connection or partial write."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

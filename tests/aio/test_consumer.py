@@ -1,7 +1,5 @@
 """Tests of the async consumer: cancellation and handler validation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial, wraps

@@ -1,7 +1,5 @@
 """Async leases and mirrors clean up after cancellation and do not block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """An async storage opens, streams and closes without blocking the event loop or leaking resources."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import hashlib

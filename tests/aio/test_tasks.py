@@ -1,7 +1,5 @@
 """Concurrent tasks share the pool and the event loop, but must not share a unit of work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of async telemetry: per-task spans, spans of canceled calls, and connection pool metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from typing import Any

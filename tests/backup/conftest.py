@@ -1,7 +1,5 @@
 """Fixtures for servers of several PostgreSQL versions, a backup of each, and copies of the source database."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests for backing up and restoring application tables and the objects that they depend on."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests that a reformatted manifest is still readable, and that a corrupt backup is rejected with a reason."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for backup paths that already exist, are not writable or are on a full disk."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

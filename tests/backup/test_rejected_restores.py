@@ -1,7 +1,5 @@
 """Tests that a restore that cannot complete changes nothing, and that its error names objects but no row data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a restore either completes or leaves the database unchanged."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that running clients wait for a restore, and that their old cursors and versions are rejected afterward."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

@@ -1,7 +1,5 @@
 """Tests that a restore preserves user-defined objects on library tables, or fails and names those objects."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator

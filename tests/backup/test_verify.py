@@ -1,7 +1,5 @@
 """Tests for the three results of verification: valid, corrupt, or not verifiable on this machine."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Run every benchmark at a small scale. Speed is not asserted, because it depends on the machine."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

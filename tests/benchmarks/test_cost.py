@@ -1,7 +1,5 @@
 """The counts of ordinary calls, and the rules by which `make bench` fails."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test the benchmarks for Citus. Speed is not asserted, and only the last tests need Citus."""
 
-from __future__ import annotations
-
 import math
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test the fleet benchmark's arithmetic, and run it with tiny fleets. Speed is not asserted."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from dataclasses import replace

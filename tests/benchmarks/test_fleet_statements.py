@@ -3,8 +3,6 @@
 The shared poll normally runs on a timer. Here, the test starts each poll, so the limits are the same on any machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import re

@@ -1,7 +1,5 @@
 """The jobs that `make bench` compares with a Session, and the rules by which they fail. Speed is not asserted."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

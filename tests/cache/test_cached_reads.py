@@ -1,7 +1,5 @@
 """Cached reads return the same results as the database, and never return replaced or expired values."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta

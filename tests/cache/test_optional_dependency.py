@@ -1,7 +1,5 @@
 """Only `cached` needs the `redis` extra, and its error message names the extra."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of cached reads when Redis or the database is down, slow or full, or when Redis has stale or corrupt data."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

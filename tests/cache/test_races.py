@@ -1,7 +1,5 @@
 """Tests that late fills, threads, forks, restores, crashes and other databases do not cause stale cached reads."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """A model of two processes that share a cache; every read must return a state that its process is allowed to see."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Tests that application tables can be watched like library tables, regardless of which client writes to them."""
 
-from __future__ import annotations
-
 import pickle
 from datetime import UTC, date, datetime
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests that any client can resume from a change cursor, unless later changes have been lost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

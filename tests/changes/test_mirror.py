@@ -1,7 +1,5 @@
 """Tests of mirrors (consistent in-memory copies of tables) with the sync API, the async API and a pooler."""
 
-from __future__ import annotations
-
 import pickle
 import tempfile
 import threading

@@ -3,8 +3,6 @@
 These tests use only the sync API, because the async API sends the same statements.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import threading

@@ -1,7 +1,5 @@
 """Tests of `watch`: each batch has the latest change per key from any writer, and a cursor for resuming."""
 
-from __future__ import annotations
-
 import itertools
 import pickle
 import threading

@@ -1,7 +1,5 @@
 """Tests of `watch` with outages, standbys and very large batches; see test_watch.py for the guarantees."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Fixtures for a primary and a standby that can be promoted, both with the schema."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

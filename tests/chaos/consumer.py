@@ -5,8 +5,6 @@
 The process exits when its standard input is closed.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """The chaos workload of devices, which claim and acknowledge their commands with concurrent direct calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The chaos workload of direct calls and long polls."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

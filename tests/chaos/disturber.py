@@ -1,7 +1,5 @@
 """Inject faults one at a time into a primary, its sessions and its standby, and promote the standby once."""
 
-from __future__ import annotations
-
 import random
 import signal
 import time

@@ -1,7 +1,5 @@
 """Write each failure of a chaos run to a file as soon as it occurs, so that a later hang cannot hide it."""
 
-from __future__ import annotations
-
 import os
 import random
 import tempfile

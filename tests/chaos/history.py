@@ -1,7 +1,5 @@
 """Record the outcomes and durations that callers observed, and compare them with the final database contents."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

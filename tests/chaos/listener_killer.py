@@ -1,7 +1,5 @@
 """Repeatedly terminate the connections on which storages listen and notify."""
 
-from __future__ import annotations
-
 import threading
 import traceback
 from collections.abc import Generator

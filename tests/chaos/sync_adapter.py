@@ -1,7 +1,5 @@
 """Wrap the sync API in an async interface, so that threads and tasks can run the same workload code."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractContextManager

@@ -3,8 +3,6 @@
 The test suite includes a one-minute run with and without `notify`. `make chaos` runs longer and prints the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -3,8 +3,6 @@
 CONSUME_MESSAGES sets the number of messages. CHAOS_SECONDS sets how long faults are injected.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test the chaos harness itself: the failure log, and the disturber's wait for crash recovery."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The workload that chaos threads and tasks run, which records the outcome of each transaction."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

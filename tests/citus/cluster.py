@@ -1,7 +1,5 @@
 """A test database on a Citus cluster, with the separate roles that docs/roles.md describes."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Generator, Mapping

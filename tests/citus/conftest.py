@@ -3,8 +3,6 @@
 If neither variable is set, the tests in this directory are skipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A pytest plugin that distributes the databases of all tests across the workers of a Citus cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A fixture that runs the command line in the test process."""
 
-from __future__ import annotations
-
 import functools
 import json
 import signal

@@ -1,7 +1,5 @@
 """`mesh-storage import` explains how it reads a file."""
 
-from __future__ import annotations
-
 import io
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Batched reads of application models return the same objects as separate reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextvars import ContextVar
 from functools import partial

@@ -1,7 +1,5 @@
 """Batches and long polls under task cancellation, signals and forks."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

@@ -1,7 +1,5 @@
 """Direct calls behave like the same calls in a unit of work that commits, in both APIs."""
 
-from __future__ import annotations
-
 import inspect
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

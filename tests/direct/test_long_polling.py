@@ -1,7 +1,5 @@
 """`claim(wait=...)` waits for a due delivery without holding a connection, in both APIs."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import as_completed
 from contextlib import ExitStack

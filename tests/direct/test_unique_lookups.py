@@ -1,7 +1,5 @@
 """A lookup by a unique column has the same outcome in a batch, alone, and as a general query."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

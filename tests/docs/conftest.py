@@ -1,7 +1,5 @@
 """Shared helpers for the documentation tests."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -13,5 +13,5 @@ def test_added_column_gets_the_documented_migration(mesh_storage_url, tmp_path):
     assert status == 0, said
 
     (revision,) = (tmp_path / "migrations/versions").glob("*.py")
-    assert set(migration.text.splitlines()) <= set(revision.read_text().splitlines())
+    assert set(migration.text.splitlines()) <= set(revision.read_text().replace("'", '"').splitlines())
     assert run("python", "-c", program.text, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url) == (0, "")

@@ -1,7 +1,5 @@
 """Tests that the code blocks in the documentation run, and that the documentation matches the code."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

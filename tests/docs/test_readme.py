@@ -1,7 +1,5 @@
 """Tests that the README matches the API and the benchmarks, and that the manual's front page lists every page."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

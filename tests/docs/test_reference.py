@@ -1,7 +1,5 @@
 """Tests that the generated API reference describes the API as a caller sees it."""
 
-from __future__ import annotations
-
 import inspect
 import re
 

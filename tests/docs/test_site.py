@@ -1,7 +1,5 @@
 """Tests that the API reference is complete, and that the documentation site builds strictly and works offline."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import shutil

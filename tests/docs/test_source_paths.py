@@ -1,7 +1,5 @@
 """The Python files and directories that the contributor documentation names in backticks exist."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the documented metrics and the dashboard queries match the metrics that the library emits."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict

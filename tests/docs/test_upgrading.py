@@ -1,7 +1,5 @@
 """Tests that the queries in the upgrade notes find the damage that they describe, and omit intact data."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Integration tests with real third-party tools. See docs/listeners.md for their setup."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

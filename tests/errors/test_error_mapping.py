@@ -1,7 +1,5 @@
 """Database errors are mapped to the right exception class, carry diagnostic details, and can be pickled."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An invalid argument raises an error that names it, sends no SQL, and leaves the unit of work or storage usable."""
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Tests of the errors raised when opening a storage and when passing invalid input."""
 
-from __future__ import annotations
-
 import pickle
 import re
 import socket

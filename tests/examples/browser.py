@@ -1,7 +1,5 @@
 """Control a headless Chromium through its DevTools pipe, to inspect pages and send taps and key presses."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Shared fixtures for the example tests: completed runs of mesh_day, and networks to run it on."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

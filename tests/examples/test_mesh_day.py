@@ -1,7 +1,5 @@
 """Tests that the mesh_day example is repeatable, accepts any network, and has a correct report and picture."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

@@ -1,7 +1,5 @@
 """Tests of the mesh engine example and its page: crashes, signals, joining nodes and the use of the database."""
 
-from __future__ import annotations
-
 import importlib
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests that the Raft example's three servers agree despite random kills, and that its checks detect errors."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that PySyncObj can store its journal in PostgreSQL and recover from it."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

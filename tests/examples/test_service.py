@@ -1,7 +1,5 @@
 """End-to-end tests of the example service, using real processes and HTTP."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """The front end of a provider: it terminates TLS, inspects the startup packet, and forwards to a server or a pooler."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import struct

@@ -4,8 +4,6 @@ Each has its own server, whose customer has an administrator role but no superus
 because every URL has `hostaddr=127.0.0.1`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Default privileges reach ordinary roles, but never open the library's tables to the roles of an HTTP data API."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The deployment, the tutorial and a backup work on an imitation of each provider, as docs/hosted.md describes."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

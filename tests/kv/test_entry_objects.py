@@ -1,7 +1,5 @@
 """Tests of runtime entries as objects, including the refusal of a commit that would lose an edit of one."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import tracemalloc

@@ -1,7 +1,5 @@
 """Each node keeps its own routing table under a prefix."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the key-value stores: shared state, node states, routing table and runtime config."""
 
-from __future__ import annotations
-
 import itertools
 from datetime import timedelta
 from typing import Any

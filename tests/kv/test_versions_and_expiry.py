@@ -1,7 +1,5 @@
 """Tests of row versions, compare-and-set and entry expiry."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from datetime import timedelta

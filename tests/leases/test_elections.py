@@ -3,8 +3,6 @@
 The environment variable ELECTIONS sets the test duration in seconds.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """A unit of work that is fenced by a lease commits only while the lease is held, in the sync and async APIs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

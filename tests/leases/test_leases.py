@@ -1,7 +1,5 @@
 """Tests of lease exclusivity, renewal, release and fencing with the sync API, the async API and a pooler."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Fixtures for a database with application tables, opened through the sync and async APIs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any

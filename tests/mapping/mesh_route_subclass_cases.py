@@ -1,7 +1,5 @@
 """Subclasses of `Mesh` and `Route` with application columns. test_model_subclasses.py runs these tests."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 

@@ -1,6 +1,6 @@
 """Application models for the ORM tests, in a separate `MetaData` that other tests do not use."""
 
-from __future__ import annotations
+from __future__ import annotations  # Many applications have this line, which turns the annotations into strings.
 
 from datetime import datetime
 from typing import Any

@@ -3,8 +3,6 @@
 test_model_subclasses.py runs these tests in a separate process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

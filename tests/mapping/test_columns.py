@@ -1,7 +1,5 @@
 """Tests that repositories read and write every column type and model feature as a Session does."""
 
-from __future__ import annotations
-
 import copy
 import enum
 import inspect

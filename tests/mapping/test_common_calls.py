@@ -1,7 +1,5 @@
 """Tests of the common calls of a model repository, and of their options."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 

@@ -1,7 +1,5 @@
 """Tests that application models support the same add, get, put, update and delete calls as library models."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Run the tests that import sqlalchemy-utils in separate processes, because it registers global listeners."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Through a Session, the number of statements of `put_many` does not depend on the number of objects."""
 
-from __future__ import annotations
-
 import itertools
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Tests of repository listings: filter criteria, sort orders, cursors and eager loading."""
 
-from __future__ import annotations
-
 import enum
 from datetime import UTC, datetime
 from operator import attrgetter

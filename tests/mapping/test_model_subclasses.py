@@ -1,7 +1,5 @@
 """Run the tests of subclasses in separate processes, because a subclass adds its columns to the shared metadata."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of mesh membership and of registering a node by its name."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -3,8 +3,6 @@
 Like a direct call, each read for the repository returns a new, detached object, whereas the Session has one per row.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """The cost of a `uow.session` call depends on the rows it touches, not on the number of objects in the session."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 import pytest

@@ -3,8 +3,6 @@
 A feature may be on the fast-path allowlist only if this module has a Hypothesis strategy for it.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Tests of repository calls that fall back to a Session: listeners, filters, session classes and inheritance."""
 
-from __future__ import annotations
-
 import copy
 import enum
 import pickle

@@ -1,7 +1,5 @@
 """Keyset pages return the same rows as ORDER BY, for generated sort expressions."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 from hypothesis import HealthCheck, given, settings

@@ -1,7 +1,5 @@
 """Apply the same random operations through a repository and a plain Session, and compare the results."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Objects that set the same attributes are added column by column, with the same results as in a Session."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Repositories on tables with deferrable constraints, loosely compared keys, and names that the library also uses."""
 
-from __future__ import annotations
-
 import enum
 import math
 import uuid

@@ -1,7 +1,5 @@
 """Fixtures for using the library's models as ordinary SQLAlchemy models, in the sync and async APIs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any

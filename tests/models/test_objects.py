@@ -1,7 +1,5 @@
 """Tests of library models as Python objects: construction, copying, pickling, events, output and subclassing."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Sessions can store, update, load and delete library models, including objects returned by a repository."""
 
-from __future__ import annotations
-
 import copy
 from contextlib import nullcontext, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Behavior shared by meshes, nodes and routes: defaults, updates and lookup by name."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Any
 

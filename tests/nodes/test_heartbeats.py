@@ -1,7 +1,5 @@
 """Frequently rewritten rows use HOT updates, so tables and indexes do not bloat."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

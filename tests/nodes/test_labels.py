@@ -1,7 +1,5 @@
 """Tests of storing and changing node labels."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that load, add and replace many nodes and routes at once."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests of node liveness: listing stale nodes, and reporting each lost or recovered node once."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Tests of mesh join keys: the correct key grants admission, and only its hash is stored."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import select, text
 

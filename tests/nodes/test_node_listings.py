@@ -1,7 +1,5 @@
 """Tests of node listings: sort orders, filters, name search, and cursors that are tied to one query."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Tests of adding nodes in bulk and of reading nodes together with their state."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta, timezone
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that route metrics are stored exactly and that bidirectional routes are found from both nodes."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of label selectors: their syntax, their meaning and their limits."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

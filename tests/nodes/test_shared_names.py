@@ -1,7 +1,5 @@
 """Tests of nodes that have the same name in different meshes."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

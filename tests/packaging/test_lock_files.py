@@ -1,7 +1,5 @@
 """Check that the smaller lock files are subsets of requirements.lock. `make lock` regenerates them."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the source distribution, the wheel built from it, and the installed package."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

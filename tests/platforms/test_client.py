@@ -1,7 +1,5 @@
 """The client's tasks that depend on sockets, processes and files work on every operating system."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Platform differences stay in one module, and the client needs nothing that Windows lacks."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

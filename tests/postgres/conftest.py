@@ -1,7 +1,5 @@
 """Fixtures for sync and async storages, and for a direct admin connection to the server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Pass oversized input to the repositories under resource limits. test_large_values.py runs this program."""
 
-from __future__ import annotations
-
 import resource
 import sys
 import time

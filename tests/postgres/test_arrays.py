@@ -1,7 +1,5 @@
 """Tests that the library's array dumper produces the same bytes as psycopg's, for any list."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """At a server's connection limit, calls wait for the pool's connections, and the pool gives idle ones back."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

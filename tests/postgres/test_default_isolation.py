@@ -1,7 +1,5 @@
 """The default isolation level applies to the application's work, and the library's own work stays right under it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that a commit never reports plain success when the synchronous standby is unavailable."""
 
-from __future__ import annotations
-
 import math
 import pickle
 import tempfile

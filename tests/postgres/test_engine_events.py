@@ -1,7 +1,5 @@
 """Tests that SQLAlchemy engine events fire for repository statements, in the sync and async APIs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Values up to the documented size are stored, and larger input is rejected before it is expanded."""
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """libpq's variables can neither redirect the bundled server's connections nor change the format of dates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`password_provider` supplies the password of every connection, on servers whose password really changes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 The tests that use `both_apis` also run behind PgBouncer, and cover the remaining behavior.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the pool with signal handlers, finalizers, multiple event loops, server failures and session state."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

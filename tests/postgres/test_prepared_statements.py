@@ -1,7 +1,5 @@
 """Tests that prepared statements survive concurrent DDL, in both APIs and behind a pooler."""
 
-from __future__ import annotations
-
 import math
 from contextlib import ExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that unusual role, database or server defaults for any parameter do not change the library's behavior."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from datetime import UTC, datetime, timedelta

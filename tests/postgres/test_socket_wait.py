@@ -1,7 +1,5 @@
 """Tests for `AsyncSocketWaiter`, which keeps a socket registered with the event loop until it is closed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

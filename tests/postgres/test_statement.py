@@ -1,7 +1,5 @@
 """Tests that `Statement` preserves SQL text and sends arrays of arbitrary strings unchanged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import psycopg

@@ -1,7 +1,5 @@
 """The time zone of the database applies to the application's SQL, and changes no result of the library's own SQL."""
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime, timedelta
 
 import pytest

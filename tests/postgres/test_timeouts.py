@@ -1,7 +1,5 @@
 """Tests for pool, idle and unit-of-work timeouts, and for the logging of slow units of work."""
 
-from __future__ import annotations
-
 import asyncio
 import linecache
 import signal

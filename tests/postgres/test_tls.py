@@ -1,7 +1,5 @@
 """Responses and statements of any size pass through a proxy that terminates TLS and sends full records."""
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

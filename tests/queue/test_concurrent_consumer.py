@@ -1,7 +1,5 @@
 """Tests of consumers whose handlers run in several threads or tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of `consume`: attempt counting, commits of handler writes, handler failures and lost leases."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests of the `concurrency` option of `consume`, which runs several handlers at the same time."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests of deliveries: sending, ordering by key, leasing, requeuing, dead-lettering and deletion."""
 
-from __future__ import annotations
-
 import itertools
 import pickle
 from contextlib import suppress

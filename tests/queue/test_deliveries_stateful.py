@@ -1,7 +1,5 @@
 """Compare the message queue with an in-memory model under random sequences of operations."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from dataclasses import dataclass

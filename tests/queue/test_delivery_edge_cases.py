@@ -1,7 +1,5 @@
 """Edge cases of deliveries: rejected input, the rows that a claim scans, and externally deleted messages."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

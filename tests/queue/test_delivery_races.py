@@ -1,7 +1,5 @@
 """Race conditions must not lose or duplicate a delivery, or leave a key blocked by a deleted delivery."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

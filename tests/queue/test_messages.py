@@ -1,7 +1,5 @@
 """Tests that storing a message is idempotent and that messages are listed in timestamp order."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that claim, settle, consume, list and cancel the deliveries of several receivers."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor

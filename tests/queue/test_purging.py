@@ -1,7 +1,5 @@
 """Tests that `purge` deletes all old messages in batches and that later batches do not get slower."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 

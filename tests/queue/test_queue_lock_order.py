@@ -1,7 +1,5 @@
 """Concurrent calls on the queue never deadlock, and a claim never waits for a lock."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Iterator

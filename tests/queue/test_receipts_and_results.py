@@ -1,7 +1,5 @@
 """Tests of delivery receipts, stored results and expiring deliveries."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Claims remove expired, orphaned and exhausted deliveries in bulk, without blocking or loading message content."""
 
-from __future__ import annotations
-
 import threading
 import tracemalloc
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 See test_consensus_log_stateful.py for the other behavior.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,10 +1,8 @@
 """Compare the consensus log with a Python list under random sequences of operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -20,7 +18,7 @@ RUNS = settings(max_examples=25, stateful_step_count=40, deadline=None, suppress
 
 steps = st.sampled_from([1] * 10 + [2, 0])
 rises = st.sampled_from([0] * 6 + [1, -1])
-Entries: TypeAlias = list[tuple[int, int, Any]]
+type Entries = list[tuple[int, int, Any]]
 
 
 def stored(uow: UnitOfWork) -> Entries:

@@ -1,7 +1,5 @@
 """No vote or committed entry is lost when the server or the client process is killed, even during COMMIT."""
 
-from __future__ import annotations
-
 import json
 import random
 import signal

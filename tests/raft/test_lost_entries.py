@@ -1,7 +1,5 @@
 """Tests of Raft logs that lack entries, or begin after their snapshot."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import defer

@@ -1,7 +1,5 @@
 """Tests of concurrent writers to a Raft group: one wins, the others get an error, and Raft's invariants hold."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import time

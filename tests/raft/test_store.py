@@ -1,7 +1,5 @@
 """Tests of the Raft store with the sync and async APIs, for the default group and a named group."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compare the Raft store with an in-memory Raft server under random sequences of operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Scenarios that test_store.py already covers are not repeated here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

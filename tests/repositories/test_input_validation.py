@@ -1,7 +1,5 @@
 """Every write method checks the limits in docs/reference/models.md before it sends a value."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """JSON values round-trip with the same values and types, or are rejected with an error that names the field."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Behavior shared by all keyed repositories: get, find, delete, count, pagination and streaming."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

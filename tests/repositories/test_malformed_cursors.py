@@ -1,7 +1,5 @@
 """Tests of truncated, edited and forged page cursors, change cursors and replica positions."""
 
-from __future__ import annotations
-
 import base64
 import json
 import tracemalloc

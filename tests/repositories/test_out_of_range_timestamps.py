@@ -1,7 +1,5 @@
 """Rows with timestamps outside Python's datetime range are readable in the sync and async APIs."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,13 +1,11 @@
 """Tests of plan reuse, and of the plans that depend on statistics. tests/history counts the rows that calls read."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import psycopg
 import pytest
@@ -23,7 +21,7 @@ from tests.support.repository_calls import DAY, METHODS, Work, fill, id_of, mess
 
 pytestmark = pytest.mark.one_server  # In a distributed database, the relevant query plans are on the shards.
 
-Executed: TypeAlias = list[tuple[bytes, Any]]
+type Executed = list[tuple[bytes, Any]]
 ROWS = 20_000
 FIRST = 10_001  # Lower numbers are reserved for the sample rows and for rows that the calls insert.
 

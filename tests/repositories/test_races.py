@@ -1,7 +1,5 @@
 """When two units of work race, one succeeds, the other gets the right error, and no partial write remains."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of repository streams, default page sizes and batch edge cases."""
 
-from __future__ import annotations
-
 import inspect
 
 from mesh_storage import Mesh, MeshStorage, UnitOfWork

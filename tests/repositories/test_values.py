@@ -1,7 +1,5 @@
 """Keys, strings, timestamps and bytes round-trip unchanged, or are rejected with an error that names the field."""
 
-from __future__ import annotations
-
 import os
 import re
 from datetime import UTC, datetime, timedelta, timezone

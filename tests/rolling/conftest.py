@@ -1,7 +1,5 @@
 """Fixtures that extract the previous release from Git history and run it with the installed dependencies."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

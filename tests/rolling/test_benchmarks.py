@@ -1,7 +1,5 @@
 """Run the benchmarks that start processes of the previous release. Speed is not asserted."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the oldest compatible release that each revision declares, which must already be published."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

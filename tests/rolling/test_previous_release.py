@@ -1,7 +1,5 @@
 """Tests that the previous release works and reports healthy on a database that this checkout has upgraded."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Upgrade and downgrade a database while processes of an older release write continuously."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

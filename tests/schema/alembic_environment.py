@@ -1,7 +1,5 @@
 """An application's Alembic environment in a separate directory, run in this process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fixtures for an empty database, a database of the legacy Go service, and the documented roles."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import psycopg

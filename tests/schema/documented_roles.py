@@ -1,7 +1,5 @@
 """The roles from the documentation, for the privilege tests."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A fake Citus on plain PostgreSQL, which answers Citus-specific queries and records all statements."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager

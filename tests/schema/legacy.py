@@ -1,7 +1,5 @@
 """A database of the legacy Go service: its schema, edge-case rows, other systems' tables and its statements."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from psycopg.types.json import Jsonb

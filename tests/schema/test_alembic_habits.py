@@ -1,7 +1,5 @@
 """Revisions and configurations as the users of Alembic write them."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 from alembic import command

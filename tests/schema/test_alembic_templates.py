@@ -1,7 +1,5 @@
 """Take each of Alembic's templates through its commands, with its own `env.py` and with `run_migrations`."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the application's and the library's Alembic environments share a database without interfering."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

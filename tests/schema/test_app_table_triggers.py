@@ -1,7 +1,5 @@
 """Tests for creating, repairing and removing the triggers that make application tables watchable."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

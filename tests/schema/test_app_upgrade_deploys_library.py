@@ -1,7 +1,5 @@
 """`alembic upgrade` in an application's environment deploys the library's schema first, if that is necessary."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from argparse import Namespace

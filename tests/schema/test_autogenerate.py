@@ -1,7 +1,5 @@
 """Tests that autogenerate in a default `alembic init` environment ignores the library's tables."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that concurrent, blocked or killed migrations report why they stopped, and that a rerun completes."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for the plan, steps and preflight checks of `distribute`, on plain PostgreSQL with a fake Citus."""
 
-from __future__ import annotations
-
 import logging
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the privileges of roles on the tables of the library and of an application."""
 
-from __future__ import annotations
-
 import json
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that watchers see rows imported from another database, and that sequences continue above their values."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests for upgrading the legacy Go service's database while it writes, without changing rows or other objects."""
 
-from __future__ import annotations
-
 import logging
 import re
 import threading

@@ -1,7 +1,5 @@
 """Tests that the preflight check reports every blocker, with table, key and reason, before anything is changed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

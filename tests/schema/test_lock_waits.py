@@ -1,7 +1,5 @@
 """Tests of migrations that wait for locks on busy tables."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Tests for upgrading and downgrading a new database by CLI, Python or SQL script, and for its trigger functions."""
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -1,7 +1,5 @@
 """Tests for the revision that widens the node name columns without scanning rows, and for its downgrade."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesh_storage import ConflictError, MeshStorage, Message, Node, schema

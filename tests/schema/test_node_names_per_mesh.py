@@ -1,7 +1,5 @@
 """Tests of revision 0030, which makes node names unique per mesh instead of across all meshes."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

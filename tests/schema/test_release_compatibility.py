@@ -1,7 +1,5 @@
 """Tests for compatible and incompatible schemas of a newer release, and for downgrades."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A revision that meets a lock stores what it stores with plain Alembic, or fails without applying anything twice."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

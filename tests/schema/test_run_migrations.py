@@ -1,7 +1,5 @@
 """Tests for `run_migrations`, which migrates application tables online and supports concurrent migrators."""
 
-from __future__ import annotations
-
 import io
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lint each revision's SQL with squawk. Only the exceptions that a revision declares and explains are allowed."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

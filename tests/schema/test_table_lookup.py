@@ -1,7 +1,5 @@
 """Tests for locating the library's tables, regardless of the names of schemas, databases, roles and other tables."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path

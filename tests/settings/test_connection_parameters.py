@@ -1,7 +1,5 @@
 """Tests for connection parameters from URLs, individual settings, libpq variables and service files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that `.env` files from various editors and shells are parsed correctly, or rejected with a line number."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for environment variables: real settings, similar names set by a platform, and empty values."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

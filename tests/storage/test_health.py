@@ -1,7 +1,5 @@
 """Tests of the fields that `health()` reports for a healthy and an unhealthy database."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

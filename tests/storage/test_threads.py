@@ -1,7 +1,5 @@
 """Tests specific to the sync API: threads, forks and signals. Shared behavior is tested with each feature."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

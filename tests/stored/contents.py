@@ -3,8 +3,6 @@
 tools/samples.py runs this file with the release that creates a sample, so it may use only APIs that every release has.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import sys

@@ -1,16 +1,13 @@
 """Run an application's migration operations with Alembic, or render them as SQL."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
-from typing import TypeAlias
 
 import sqlalchemy
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 
-Migration: TypeAlias = Callable[[Operations], object]
+type Migration = Callable[[Operations], object]
 
 
 def migrate(url: str, *migrations: Migration) -> None:

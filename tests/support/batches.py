@@ -1,7 +1,5 @@
 """Start direct calls in a known order, and make them form one batch, with either API."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor

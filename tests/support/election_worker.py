@@ -6,8 +6,6 @@ Times come from CLOCK_MONOTONIC, which all processes on a machine share. Each re
 as true at some point between the record's two times.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

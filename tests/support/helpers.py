@@ -1,7 +1,5 @@
 """Setup and inspection helpers for tests. Each helper that takes a storage uses a separate unit of work."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable
 from concurrent.futures import ThreadPoolExecutor

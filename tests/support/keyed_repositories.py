@@ -1,7 +1,5 @@
 """The repositories whose models have a single-column key, with the factory and key attribute of each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Run a real PgBouncer in transaction mode in front of the test server."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

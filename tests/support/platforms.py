@@ -1,7 +1,5 @@
 """Marks for tests that cannot run on every operating system. The reason names what the test uses."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Dedicated PostgreSQL test servers that can be killed, frozen, restarted, copied and promoted."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Kill a test's servers even if the test is killed. They run in separate sessions and would otherwise survive."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """Helpers for multi-process tests: running `alembic` and observing other processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import stat

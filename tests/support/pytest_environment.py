@@ -1,7 +1,5 @@
 """A pytest plugin that makes the tests independent of the platform, the developer's settings and chance."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

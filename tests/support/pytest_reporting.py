@@ -1,7 +1,5 @@
 """A pytest plugin that reports each failure immediately and stops the run when the parent `make` exits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Helpers for concurrency tests: one unit of work that waits for another, or several that start together."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier

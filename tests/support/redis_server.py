@@ -1,7 +1,5 @@
 """A dedicated Redis test server that can be killed, frozen, filled and restarted with old data."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

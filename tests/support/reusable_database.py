@@ -1,7 +1,5 @@
 """A database that tests reuse, which takes half the time of creating a new database for each test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The service role that runs the repository tests, and the contract tests of the sync API."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Fixtures that use the sync API as the service role, which has only the privileges it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

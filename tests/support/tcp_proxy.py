@@ -1,7 +1,5 @@
 """A proxy that can stop forwarding bytes without closing connections, to simulate a network partition."""
 
-from __future__ import annotations
-
 import re
 import select
 import socket

@@ -3,8 +3,6 @@
 Prefer an event or a count to a limit on elapsed time. If the time is the promise under test, use `assert_best_time`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Fixtures for a storage whose telemetry is recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

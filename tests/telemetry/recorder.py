@@ -1,7 +1,5 @@
 """Record a storage's spans and metrics in memory with the OpenTelemetry SDK."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from opentelemetry.sdk.metrics import MeterProvider

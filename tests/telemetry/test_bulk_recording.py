@@ -1,7 +1,5 @@
 """Recording in bulk uses the SDK's private attributes, and must export the same data as its public `record`."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the metrics of the pool, leases, watchers, the cache and consumers."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that telemetry is optional, and that the library works without OpenTelemetry installed."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that each repository call records a span and a duration, following OpenTelemetry's database conventions."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that each unit of work records a span and a duration, with its outcome, attempt number and calls."""
 
-from __future__ import annotations
-
 import logging
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Factories for an application's models, with the declarations of factory_boy."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Tests for the factories in `mesh_storage.testing`, with the sync and async APIs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

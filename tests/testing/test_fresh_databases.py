@@ -1,7 +1,5 @@
 """Tests for the test databases of `mesh_storage.testing`: external servers, monitoring sessions and cleanup."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import re

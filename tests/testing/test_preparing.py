@@ -1,7 +1,5 @@
 """Preparing the template of the test databases."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

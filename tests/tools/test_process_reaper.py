@@ -1,7 +1,5 @@
 """Tests that a killed test run leaves no processes or files behind."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

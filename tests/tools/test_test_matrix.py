@@ -1,7 +1,5 @@
 """Tests for the pass, fail and skip results of the PostgreSQL version matrix."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """`make test-windows` names the missing prerequisites instead of failing obscurely."""
 
-from __future__ import annotations
-
 import platform
 
 import pytest

@@ -1,7 +1,5 @@
 """The importer gives the results in headers.toml."""
 
-from __future__ import annotations
-
 import tomllib
 from itertools import permutations
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An import adds and updates in one transaction, and an export followed by an import gives the same data."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

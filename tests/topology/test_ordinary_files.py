@@ -1,7 +1,5 @@
 """An ordinary file imports without options, and changes only what it states."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The files of other tools import, with gaps only on request, and importing them again changes nothing."""
 
-from __future__ import annotations
-
 import json
 import zipfile
 from functools import partial

@@ -1,7 +1,5 @@
 """A guess never changes a stored value or decides what a row is."""
 
-from __future__ import annotations
-
 import csv
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Files work as people save them, or get a message that names the cause."""
 
-from __future__ import annotations
-
 import json
 import sys
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """A workbook is stored as a spreadsheet program shows it, or refused."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 

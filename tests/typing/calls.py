@@ -1,8 +1,6 @@
 """Calls whose types a checker must infer, and invalid calls that it must reject. See test_types.py."""
 # ruff: noqa: B018, ARG005 - they are never run
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager

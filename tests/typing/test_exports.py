@@ -6,7 +6,9 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
+from typing import get_type_hints
 
 import pytest
 
@@ -15,6 +17,7 @@ from mesh_storage import aio
 
 EXPORTED = {name: getattr(package, name) for package in (mesh_storage, aio) for name in package.__all__}
 INTERNAL_MEMBERS = {"fence", "maintenance", "term"}
+PUBLIC_MODULES = ("asgi", "backup", "fastapi", "models", "schema", "testing", "topology")
 
 
 def library_types() -> Iterator[str]:
@@ -52,3 +55,28 @@ def test_types_in_public_signatures_are_exported() -> None:
 def test_exports_are_imported_lazily() -> None:
     code = "import sys, mesh_storage; assert not {'sqlalchemy', 'pydantic', 'psycopg'} & sys.modules.keys()"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_annotations_of_every_public_function_can_be_evaluated():
+    """Dependency injection and validation libraries call `get_type_hints`."""
+    packages = [import_module(f"mesh_storage.{name}") for name in PUBLIC_MODULES]
+    exported = [*EXPORTED.values(), *(getattr(package, name) for package in packages for name in package.__all__)]
+    members = [
+        member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+        for kind in filter(inspect.isclass, exported)
+        for name, member in inspect.getmembers_static(kind)
+        if name == "__init__" or not name.startswith("_")
+    ]
+    functions = [
+        function
+        for function in (*exported, *members)
+        if inspect.isfunction(function) and function.__module__.startswith("mesh_storage")
+    ]
+    failures = set()
+    for function in functions:
+        try:
+            get_type_hints(function)
+        except (NameError, TypeError) as error:
+            failures.add(f"{function.__qualname__}: {error}")
+    assert len(functions) > 500
+    assert failures == set()

@@ -1,7 +1,5 @@
 """Tests that strict mypy and pyright infer the right types for both APIs and reject invalid calls."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

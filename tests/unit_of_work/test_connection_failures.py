@@ -1,7 +1,5 @@
 """Lost connections, outages and unresponsive servers raise the right error promptly and leave nothing open."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

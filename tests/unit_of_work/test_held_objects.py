@@ -13,8 +13,6 @@ and `update`. These are the intended differences, which `BySession` makes up for
 To search for longer, set SEEDS_PER_CASE to a number of programs.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """A block acquires its connection at its first statement, not on entry."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from contextvars import ContextVar
 

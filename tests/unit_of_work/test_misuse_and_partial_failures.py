@@ -1,7 +1,5 @@
 """Tests that a unit of work stays atomic when it is misused or when its session or savepoint fails midway."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

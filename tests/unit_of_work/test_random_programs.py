@@ -4,8 +4,6 @@ A model of the rows decides what is right. Where the Session stores the right ro
 Session raises or is wrong, the unit of work may raise instead, and must then keep the rows of its last commit.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`run` retries transient failures, and a rollback restores the state of the caller's objects."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

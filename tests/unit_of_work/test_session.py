@@ -1,7 +1,5 @@
 """Tests of `uow.session`: it shares the unit of work's transaction, and its objects survive a rollback."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests that the session and the repositories of a unit of work see each other's changes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of how a session's use of its connection affects the repositories and later units of work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from operator import methodcaller

@@ -1,7 +1,5 @@
 """The reset after a use of `uow.session` clears the state of the server session."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import text
 

@@ -1,7 +1,5 @@
 """Tests of units of work: atomicity, isolation levels, timeouts, and retries by `run`."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Every duration argument accepts seconds or a `timedelta`, and rejects other values with an error that names it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import timedelta

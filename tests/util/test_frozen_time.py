@@ -1,7 +1,5 @@
 """Polling and timeouts keep working when an application's tests freeze the clock."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Untrusted text reaches a terminal or a log only with its control characters escaped."""
 
-from __future__ import annotations
-
 import io
 import logging
 import os

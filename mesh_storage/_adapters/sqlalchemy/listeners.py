@@ -1,7 +1,5 @@
 """Track the listeners of an engine and its pool, and decide whether callers may share a statement."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections import defaultdict, deque
@@ -13,7 +11,7 @@ from sqlalchemy import Connection
 
 logger = logging.getLogger("mesh_storage")
 
-Listener = Callable[..., Any]
+type Listener = Callable[..., Any]
 
 _SHAREABLE_EVENTS = {
     *("after_cursor_execute", "handle_error"),

@@ -5,12 +5,10 @@ SQLAlchemy's public calls for this discard pending changes, or fire attribute ev
 
 # pyright: reportPrivateUsage=false
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from copy import copy
 from functools import cache
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 from sqlalchemy.orm import (
     InstanceState,
@@ -26,10 +24,10 @@ from sqlalchemy.orm.collections import CollectionAdapter, collection_adapter
 from mesh_storage._adapters.sqlalchemy import STATE
 from mesh_storage.errors import InvalidInputError
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 _NOTHING: Mapping[Any, Any] = {}
 
-State: TypeAlias = InstanceState[Any]
+type State = InstanceState[Any]
 _WITHOUT_LOADING = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS
 
 

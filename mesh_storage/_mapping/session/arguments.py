@@ -1,7 +1,5 @@
 """Let `put` and `update` write copies of the caller's objects, so that a unit of work has one object for each row."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager
 from typing import Any, cast
@@ -25,7 +23,7 @@ from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage.models.base import OMITTED, READER
 from mesh_storage.models.labels import copy_assigned_labels
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 
 class Arguments:

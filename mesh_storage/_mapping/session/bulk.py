@@ -1,7 +1,5 @@
 """Execute deletes and bulk updates through a Session, and check the bulk writes of the application."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -21,9 +19,9 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import LABELS
 from mesh_storage.models.labels import has_library_labels
 
-IdentityKeys = set[Any]
+type IdentityKeys = set[Any]
 
-_UNLOADED = object()
+_UNLOADED = sentinel("_UNLOADED")
 
 
 def delete_many(session: Session, model: ModelInfo[Any], criteria: Sequence[Any]) -> int:

@@ -22,7 +22,7 @@ from mesh_storage._mapping.session.load_filters import WHOLE, find_filters
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage.errors import InvalidInputError
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 
 def reload_cascades(session: Session, outdated: OutdatedObjects, roots: set[_State], *, only_outdated: bool) -> None:

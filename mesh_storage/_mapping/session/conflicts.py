@@ -4,8 +4,6 @@
 would have expired that value. We keep it readable, so the flush has to make sure that the row still has it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
@@ -30,7 +28,7 @@ from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage.errors import ConflictError
 from mesh_storage.models.inspection import public_name
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 type _ReadValues = dict[_State, dict[str, Any]]
 type Rows = dict[_State, dict[str, Any] | None]
 

@@ -1,7 +1,5 @@
 """The methods that a transaction and its repositories need from the Session that has joined it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Protocol
 

@@ -4,8 +4,6 @@ After `selectinload(Host.disks.and_(Disk.tenant == "ada"))`, `host.disks` has on
 added the others, it would show another tenant's rows, and `host.disks.clear()` would delete them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,7 +16,7 @@ from mesh_storage._adapters.sqlalchemy import EAGER
 from mesh_storage._adapters.sqlalchemy.loader_options import get_load_options, list_load_steps, set_load_options
 from mesh_storage._mapping.related_objects import Loaded, list_loaded, list_related
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 
 @dataclass(frozen=True, eq=False)

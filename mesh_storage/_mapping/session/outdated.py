@@ -5,8 +5,6 @@ transaction, although another one may have changed its row. The next query that 
 changes it first, the flush compares it with its row (see `conflicts.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Hashable, Iterable, Mapping
 from contextlib import contextmanager
 from functools import cache, partial
@@ -35,7 +33,7 @@ from mesh_storage._mapping.session.relationship_reloads import reload_relationsh
 from mesh_storage._mapping.session.reloading import list_unchanged_columns, reload_columns
 from mesh_storage._mapping.session.stale_versions import StaleVersions, get_version
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 _NO_NAMES = frozenset[str]()
 
 

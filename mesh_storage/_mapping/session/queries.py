@@ -1,7 +1,5 @@
 """Run the queries of a Session that may return outdated objects, or that filter the relationships which they load."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterable
 from contextlib import contextmanager
 from typing import Any
@@ -41,7 +39,7 @@ from mesh_storage._mapping.session.relationship_reloads import UnloadedRelations
 from mesh_storage._postgres.statement import FORCES_PLAN
 from mesh_storage.errors import InvalidInputError
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 _BUILT_IN_OPTIONS = {
     *("autoflush", "compiled_cache", "identity_token", "max_row_buffer", "populate_existing", "stream_results"),

@@ -1,7 +1,5 @@
 """Load the relationships of a Session's objects again, and keep the collections that the caller may hold."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -21,7 +19,7 @@ from mesh_storage._mapping.related_objects import Loaded, list_members, list_rel
 from mesh_storage._mapping.session.load_filters import WHOLE, LoadFilter
 from mesh_storage._mapping.session.reader import fetch_unique, list_entities, load_whole, sort_collections
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 
 class UnloadedRelationships:

@@ -1,23 +1,19 @@
 """Support for the Session class of an application, from which `uow.session` inherits."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import Any, cast
 
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session, sessionmaker
+lazy from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 from mesh_storage._adapters.sqlalchemy import SESSION_EVENT_NAMES
 from mesh_storage._mapping.allowlist import ALL_CALLS, WRITES, FallbackReasons, only_delegates
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 
-if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would require greenlet.
-    from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
-
-SessionClass: TypeAlias = "type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]"
+type SessionClass = type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]
 """A session class or factory."""
 
 _WRITE_EVENTS = {
@@ -149,8 +145,6 @@ def _check_async_class(given: object) -> None:
     """Reject an `AsyncSession` subclass that overrides methods, because only its `sync_session_class` is used."""
     if not isinstance(given, type) or issubclass(given, Session):
         return
-    from sqlalchemy.ext.asyncio import AsyncSession
-
     names = {
         name
         for subclass in {*given.__mro__} - {*AsyncSession.__mro__}

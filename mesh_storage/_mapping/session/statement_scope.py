@@ -1,7 +1,5 @@
 """Tell which rows and columns a statement concerns, and thereby which objects of a Session."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Keep the objects of a Session readable after a rollback, which expires them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache, cached_property
 from typing import Any, NamedTuple
@@ -16,7 +14,7 @@ from mesh_storage._mapping.mutation_tracking import get_documents, record_docume
 from mesh_storage._mapping.related_objects import list_loadable, list_related
 from mesh_storage._mapping.write_values import preparer_of
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 
 class _FormerDocument(NamedTuple):

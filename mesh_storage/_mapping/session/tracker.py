@@ -1,7 +1,5 @@
 """Track what SQLAlchemy misses in a session: in-place JSON changes, and the rows that repositories write."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections import defaultdict
@@ -64,7 +62,7 @@ _MIN_SCANNED = 4
 """Fewer objects are compared faster one by one."""
 _SCALARS = {str, int, float, bool, bytes, type(None), Decimal, UUID, date, datetime}
 _NO_OP = nullcontext()
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 _get_reference = attrgetter("obj")
 
 

@@ -3,8 +3,6 @@
 A flush needs several times the CPU time for the inserts, and sends one UPDATE for each row that has a version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cache
 from operator import eq
@@ -24,7 +22,7 @@ from mesh_storage._postgres.query_plans import look_up, seek_expression
 from mesh_storage._postgres.statement import IDENTITIES, Row
 from mesh_storage.models.base import new_id, new_ids, set_generated
 
-Values = Mapping[str, Any]
+type Values = Mapping[str, Any]
 
 _MIN_CONSECUTIVE_IDS = 1000
 """`new_ids` generates IDs with a timestamp 1 ms in the future. Storing this many objects takes longer than 1 ms."""

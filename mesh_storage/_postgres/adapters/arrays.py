@@ -4,8 +4,6 @@ psycopg's list adapter runs Python code for each element, which accounts for mos
 operations. This module uses built-in functions that are implemented in C instead.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 from functools import partial

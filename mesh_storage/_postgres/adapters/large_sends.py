@@ -8,8 +8,6 @@ Where libpq splits its writes, only libpq's own blocking mode helps. That mode c
 sent, so it serves the repositories' statements, whose size is known, but not those of cursors.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

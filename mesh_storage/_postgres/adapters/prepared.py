@@ -1,7 +1,5 @@
 """Per-connection state of prepared statements, and reading of pipeline results."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Its generators and wait functions are re-exported, because a wrapper costs a cal
 methods that begin transactions and drop prepared statements.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Under asyncio, everything in this module runs in SQLAlchemy's greenlet, so that a listener can execute SQL.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -20,7 +18,7 @@ from mesh_storage._adapters.sqlalchemy.listeners import Listener
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.errors import ConfigurationError
 
-Send = Callable[[Statement, Parameters], tuple[list[Row], PGresult | None]]
+type Send = Callable[[Statement, Parameters], tuple[list[Row], PGresult | None]]
 """Executes a statement, and returns its rows and libpq's result. A streamed query has neither."""
 
 _OF_CONNECTION = ("before_execute", "before_cursor_execute", "after_cursor_execute", "after_execute")

@@ -1,7 +1,5 @@
 """Blocking connections, and the SQLAlchemy engines that open them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The sync counterparts of the helpers in `mesh_storage/aio/_concurrency/primitives.py`. Most are direct calls."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Wait for the server in a thread, using psycopg's own wait function."""
 
-from __future__ import annotations
-
 import select
 
 from mesh_storage._postgres.adapters.psycopg_calls import wait, wait_poll

@@ -3,8 +3,6 @@
 Server-side timeouts such as `lock_timeout` are set in conninfo.py. Migration timeouts are set in schema/migrations/.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import time

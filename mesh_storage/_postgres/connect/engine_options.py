@@ -1,7 +1,5 @@
 """What the SQLAlchemy engines of both APIs share: options, connection deadlines, and a stand-in that cannot connect."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Keep libpq's environment variables from redirecting the bundled server's connections, or changing the date style."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -7,8 +7,6 @@ constructor of psycopg's connection classes. `tests/test_dependencies.py` checks
 work as expected.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import os

@@ -1,7 +1,5 @@
 """Get the password of a new connection from `Settings.password_provider`."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future

@@ -13,8 +13,6 @@ one of these groups:
 - Harmless parameters, which affect only performance, the storage location of new tables, or server logging.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,15 +1,14 @@
 """Connection details for a database server."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from mesh_storage.settings import Settings
+lazy from mesh_storage._postgres.embedded.server import EmbeddedServer
+lazy from mesh_storage._postgres.transaction.options import Isolation
 
-if TYPE_CHECKING:  # At run time, the bundled server's module is imported only when it is needed.
-    from mesh_storage._postgres.embedded.server import EmbeddedServer
-    from mesh_storage._postgres.transaction.options import Isolation
+type _Server = EmbeddedServer | None
+"""A class evaluates the annotations of its fields, but not an alias, so the import stays lazy."""
 
 
 @dataclass(frozen=True)
@@ -18,7 +17,7 @@ class Server:
 
     connect: dict[str, Any] = field(repr=False)  # This field is excluded from `repr`, because it contains the password.
     """The arguments of `psycopg.connect`."""
-    embedded: EmbeddedServer | None = None
+    embedded: _Server = None
     local_parameters: str | None = None
     """SET LOCAL statements to run in each transaction when a transaction pooler prevents session-level parameters."""
 

@@ -3,8 +3,6 @@
 A server is either installed, such as by the system's package manager, or bundled with the extra `embedded`.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """Transaction options: the parameters of `begin()` and their SQL, including the fence of a lease."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import cache

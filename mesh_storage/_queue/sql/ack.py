@@ -1,7 +1,5 @@
 """SQL statements that acknowledge leased deliveries. `_acknowledge` is the template of all of them."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP

@@ -1,7 +1,5 @@
 """SQL statements that list, count and redrive unacknowledged deliveries, and functions that parse their rows."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """SQL statements that claim deliveries for a receiver, and functions that parse their rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from functools import cache

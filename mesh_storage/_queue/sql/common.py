@@ -1,7 +1,5 @@
 """Helpers shared by the delivery statements: parameter types, and lookups by primary key."""
 
-from __future__ import annotations
-
 import re
 from typing import Protocol
 

@@ -13,8 +13,6 @@ claim or to `maintain`.
 Only a single server accepts their variant for many receivers, and it always uses that one, even for one receiver.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP

@@ -1,7 +1,5 @@
 """SQL statements that queue messages for their receivers. `_build_send` is the template of all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 from hashlib import sha256

@@ -6,8 +6,6 @@ share a receiver and an ordering key. The *head* of a lane is its first delivery
 in the state `waiting`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 

@@ -1,7 +1,5 @@
 """SQL statements that store messages and list them chronologically, and helpers that build their parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The read path of the cache: validate Redis entries, and load missing entries from the database."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

@@ -8,8 +8,6 @@ The shared query is only an optimization. If it fails, is late, is too large, or
 see, each watch is woken to read for itself, in its own context.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

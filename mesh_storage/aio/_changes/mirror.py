@@ -1,7 +1,5 @@
 """Mirrors: in-memory copies of tables, kept up to date by a watch."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import weakref

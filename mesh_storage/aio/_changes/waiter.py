@@ -1,7 +1,5 @@
 """Decide when a waiting loop (a watch, mirror, lease or consumer) must query again, and sleep until then."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The loop that implements `watch`. It waits for changes, retries during outages, and yields batches."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Iterator
 

@@ -1,7 +1,5 @@
 """Find out whether a database is distributed, and keep a pool's map of its shards up to date."""
 
-from __future__ import annotations
-
 from mesh_storage._citus.shard_map import FEATURES, IS_DISTRIBUTED, SHARDS, ShardMap
 from mesh_storage._util.clock import now
 from mesh_storage.aio._postgres.transaction import AsyncTransaction

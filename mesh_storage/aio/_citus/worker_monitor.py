@@ -4,8 +4,6 @@ A statement that reaches a failed worker aborts its transaction. If the worker i
 cancelled. Workers are therefore probed in the background, on connections that no unit of work needs.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Collection, Mapping
@@ -26,7 +24,7 @@ from mesh_storage.errors import MeshStorageError
 
 logger = logging.getLogger("mesh_storage")
 
-ReceiversByWorker = Mapping[int, list[str]]
+type ReceiversByWorker = Mapping[int, list[str]]
 
 _PROBE = Statement("SELECT 1 FROM mesh_deliveries WHERE receiver = :receiver AND message_id = ''")
 _PROBING = TransactionOptions(read_only=True, overflow=True, timeout=10.0)

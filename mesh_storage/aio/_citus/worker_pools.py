@@ -3,8 +3,6 @@
 The limit keeps a worker that hangs from filling the coordinator's pool.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

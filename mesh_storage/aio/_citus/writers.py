@@ -1,7 +1,5 @@
 """Write messages and node states to a single server, or through a Citus coordinator to the workers of their rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain, groupby
 from operator import itemgetter
@@ -20,7 +18,7 @@ from mesh_storage.aio._citus.shards import load_shard_map
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 
-Columns = dict[str, list[Any]]
+type Columns = dict[str, list[Any]]
 
 
 class AsyncWriter(Protocol):

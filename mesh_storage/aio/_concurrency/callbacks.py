@@ -1,7 +1,5 @@
 """Validate and call the coroutine functions passed to `run` and `consume`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

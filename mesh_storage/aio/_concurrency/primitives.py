@@ -1,7 +1,5 @@
 """Greenlet, thread and background task helpers for the async API. The sync API has its own version."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

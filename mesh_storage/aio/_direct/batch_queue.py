@@ -4,8 +4,6 @@ A call is never delayed to fill a batch. A batch consists of the calls that arri
 Batches are sent in the background, so that cancelling or interrupting one caller cannot affect the other callers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import OrderedDict

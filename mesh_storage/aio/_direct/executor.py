@@ -1,7 +1,5 @@
 """Run one direct call in a separate transaction, retry it, and report whether a failed call has committed."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

@@ -1,7 +1,5 @@
 """The loop that implements `lead`. It campaigns for a lease, and calls the work whenever it holds that lease."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Leases: shared state entries that one process at a time holds and renews in the background."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The transactions of periodic tasks and of consumers' handlers, which take a lock when they begin."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from psycopg.errors import SerializationFailure

@@ -1,7 +1,5 @@
 """The loop that implements `every`: wait until a task is due and its grace period is over, and run it under a lease."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -1,7 +1,5 @@
 """End a transaction when its block ends, before the pool takes its connection back."""
 
-from __future__ import annotations
-
 from mesh_storage._postgres.transaction.commits import FINISHED
 from mesh_storage._postgres.transaction.states import OPEN
 from mesh_storage._util.clock import now

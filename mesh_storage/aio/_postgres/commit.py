@@ -3,8 +3,6 @@
 `mesh_storage/_postgres/transaction/states.py` states the rules of a commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import NoReturn

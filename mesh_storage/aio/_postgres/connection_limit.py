@@ -1,7 +1,5 @@
 """Limit the connections in use, and lower the limit while the server refuses more or the password provider fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The SQLAlchemy engine that opens connections for the async API."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

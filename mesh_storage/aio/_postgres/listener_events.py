@@ -3,8 +3,6 @@
 The methods are synchronous, as listeners are. Call them through `call_sqlalchemy`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

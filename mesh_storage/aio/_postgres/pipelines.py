@@ -1,7 +1,5 @@
 """Send several writes of a transaction in one round trip. No function here flushes or refreshes its session."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import psycopg

@@ -1,7 +1,5 @@
 """Replica routing: connect a unit of work to a sufficiently fresh replica, or fall back to the primary."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Query the state of a server outside a transaction, whose snapshot could predate that state."""
 
-from __future__ import annotations
-
 from mesh_storage._postgres.replication import SERVER_STATE, ServerState, server_state
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage._postgres.transaction.states import WITH_CHECKOUT

@@ -1,7 +1,5 @@
 """Give the statements that the Session sends for the library's tables the planner settings of `index_plans`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from typing import Any

@@ -3,8 +3,6 @@
 psycopg registers the socket again for each wait, which costs as much as the rest of the statement's execution.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

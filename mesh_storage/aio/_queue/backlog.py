@@ -1,7 +1,5 @@
 """List and count deliveries and their outcomes, and redrive dead letters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial

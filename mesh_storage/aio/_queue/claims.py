@@ -1,7 +1,5 @@
 """Claim deliveries, and discard the expired, orphaned and exhausted ones that a claim meets."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Collection, Iterable
 from itertools import filterfalse

@@ -3,8 +3,6 @@
 Two deliveries with the same receiver and key never run concurrently, because only the first one can be claimed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from math import ceil

@@ -1,7 +1,5 @@
 """The loop that implements `consume` and `consume_batches`, with one unit of work per call of the handler."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable

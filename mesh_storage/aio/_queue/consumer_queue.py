@@ -1,7 +1,5 @@
 """Queue operations for the consumer loop, which increments a delivery's attempt count when the handler starts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Divide a consumer's work by Citus worker, so that a failed worker delays only its own receivers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 

@@ -7,8 +7,6 @@ If callers may see different rows, the query is only a hint (see `_queue/due_pol
 hint cannot serve, or has woken unsuccessfully, is then woken within a budget.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Ask one server which receivers have due deliveries. In a distributed database, each worker has its own query."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

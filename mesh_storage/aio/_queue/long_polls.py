@@ -1,7 +1,5 @@
 """A direct `messages.claim`, with or without a wait. It releases its leases if its caller is gone before it returns."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Wake the callers of `wait_for_results` whose messages have no pending delivery, with one query for all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from functools import partial

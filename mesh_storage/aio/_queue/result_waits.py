@@ -1,7 +1,5 @@
 """A direct `messages.wait_for_results`, which holds no connection between its counts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

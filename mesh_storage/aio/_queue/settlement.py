@@ -1,7 +1,5 @@
 """Settle claimed deliveries: acknowledge, fail, requeue, extend and dead-letter them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from functools import partial

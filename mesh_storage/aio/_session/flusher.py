@@ -1,7 +1,5 @@
 """Flush a Session: validate its changes, and record the outcome in its transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, takewhile

@@ -1,7 +1,5 @@
 """Make a Session follow the commits and rollbacks of its transaction, and close it when the block ends."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

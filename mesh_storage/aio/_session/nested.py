@@ -1,7 +1,5 @@
 """The nested transactions of a Session: those that follow `uow.savepoint()`, and those of `begin_nested()`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any
@@ -21,7 +19,7 @@ from mesh_storage._mapping.snapshots import Scope
 from mesh_storage.aio._postgres.deadline_connection import ABORTED
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 
 class AsyncNestedTransactions:

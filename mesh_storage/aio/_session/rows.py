@@ -1,7 +1,5 @@
 """Give a Session the rows that repositories have read or written with their own SQL."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -25,7 +23,7 @@ from mesh_storage._mapping.session.tracker import SessionTracker
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 
 class AsyncSessionRows:

@@ -1,7 +1,5 @@
 """Savepoints of a unit of work, kept in step with its ORM session if it has one."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 

@@ -4,8 +4,6 @@ Session methods are synchronous. Under asyncio they run in SQLAlchemy's greenlet
 `call_back`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
@@ -53,7 +51,7 @@ from mesh_storage.aio._session.rows import AsyncSessionRows
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models.shared_objects import check_not_shared
 
-_State = InstanceState[Any]
+type _State = InstanceState[Any]
 
 
 def session_of(transaction: AsyncTransaction) -> AsyncJoinedSession:

@@ -3,8 +3,6 @@
 `aio/_maintenance.py` repeats the steps of maintenance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any

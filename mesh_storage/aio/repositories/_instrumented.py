@@ -1,7 +1,5 @@
 """A repository proxy that records telemetry for each call. Nested repository calls are not recorded."""
 
-from __future__ import annotations
-
 import inspect
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Read the changes to watched tables since a cursor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

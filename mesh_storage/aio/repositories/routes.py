@@ -1,7 +1,5 @@
 """The repository of routes: the configured network paths between nodes."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The repository of the routing table: the current best route to each destination."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from mesh_storage._call_modes import autocommits, reads

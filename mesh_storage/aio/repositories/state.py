@@ -1,7 +1,5 @@
 """The repository of the shared state, a key-value store of bytes that all nodes share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from mesh_storage._call_modes import autocommits, locks

@@ -1,7 +1,5 @@
 """`mesh-storage import` and `mesh-storage export`."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -1,7 +1,5 @@
 """`mesh-storage meshes`."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import sys

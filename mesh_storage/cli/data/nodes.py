@@ -1,7 +1,5 @@
 """`mesh-storage nodes`."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterator
 from dataclasses import asdict

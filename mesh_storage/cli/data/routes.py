@@ -1,7 +1,5 @@
 """`mesh-storage routes`."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterator
 from typing import Any

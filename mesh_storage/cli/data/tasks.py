@@ -1,7 +1,5 @@
 """`mesh-storage tasks`."""
 
-from __future__ import annotations
-
 import argparse
 from datetime import UTC, datetime, timedelta
 

@@ -5,8 +5,6 @@ or a query for the transaction's id, this does not rule out SET TRANSACTION. Aft
 current transaction are repeated.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Generator

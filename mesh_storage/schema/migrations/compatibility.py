@@ -6,23 +6,18 @@ release whose head revision is 0014 opens a database only if `mesh_alembic_versi
 is stored in `mesh_revision`, which Alembic uses as its version table.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Iterator, Mapping
 from types import ModuleType
-from typing import TYPE_CHECKING
 
 import sqlalchemy
+lazy from alembic.script import ScriptDirectory
 
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, REVISION_TABLE, VERSION_TABLE
 from mesh_storage.schema.deploy import script_location
 from mesh_storage.schema.sql_helpers import execute, oid_of, quoted, rows
 from mesh_storage.schema.table_lookup import FORMER_REVISIONS, Location, locate
-
-if TYPE_CHECKING:
-    from alembic.script import ScriptDirectory
 
 logger = logging.getLogger("mesh_storage")
 
@@ -64,8 +59,6 @@ HALF_REVERTED = f"SELECT obj_description(to_regclass('{REVISION_TABLE}'), 'pg_cl
 
 @functools.cache
 def _scripts() -> ScriptDirectory:
-    from alembic.script import ScriptDirectory
-
     return ScriptDirectory(str(script_location()))
 
 

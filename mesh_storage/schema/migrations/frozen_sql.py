@@ -1,7 +1,5 @@
 """Read the files in alembic/sql, which hold the functions and triggers as of one revision."""
 
-from __future__ import annotations
-
 import re
 
 from mesh_storage.schema.deploy import head, script_location

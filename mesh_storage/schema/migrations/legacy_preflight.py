@@ -1,11 +1,9 @@
 """Check that a database of the legacy Go service can be migrated, before anything is changed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import psycopg
 import sqlalchemy
@@ -15,11 +13,11 @@ from mesh_storage.errors import ConflictError
 from mesh_storage.schema.sql_helpers import column, execute, rows
 from mesh_storage.schema.table_lookup import COLLISION_HINT
 
-Tables: TypeAlias = Mapping[str, Mapping[str, str]]
+type Tables = Mapping[str, Mapping[str, str]]
 """Maps each table to its column definitions in `CREATE TABLE` syntax, which may include a `PRIMARY KEY` entry."""
-Checks: TypeAlias = Mapping[str, Mapping[str, str]]
+type Checks = Mapping[str, Mapping[str, str]]
 """Maps each table to its check constraints, given as column name and SQL condition."""
-Indexes: TypeAlias = Mapping[str, tuple[str, str, bool]]
+type Indexes = Mapping[str, tuple[str, str, bool]]
 """Maps each index name to its table, its columns, and whether the index is unique."""
 
 LISTED = 10

@@ -7,8 +7,6 @@ Three rules keep services running while their database is migrated:
 - Statements that cannot run in a transaction run in `outside_transaction`, and are idempotent.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Generator

@@ -4,8 +4,6 @@ These providers give their API roles default privileges on every new table, whic
 Everything here is plain SQL, so that scripts generated with `--sql` behave like an online upgrade.
 """
 
-from __future__ import annotations
-
 from mesh_storage.models.table_names import GO_TABLES, TABLES, VERSION_TABLE
 from mesh_storage.schema.privileges.required import SEQUENCES
 from mesh_storage.schema.sql_helpers import literals

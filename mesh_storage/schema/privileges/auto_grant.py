@@ -4,8 +4,6 @@ The grants run in the same transaction as each revision, so a role never sees a 
 An API role never receives any, whatever it has on the existing tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE

@@ -1,10 +1,7 @@
 """Define the privileges that service, reader and maintainer roles need on each table, and find missing ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import sqlalchemy
 
@@ -19,7 +16,7 @@ from mesh_storage.models.table_names import (
 )
 from mesh_storage.schema.sql_helpers import Connection, column, literals, rows
 
-Grants: TypeAlias = Mapping[str, tuple[str, ...]]
+type Grants = Mapping[str, tuple[str, ...]]
 """Maps each table or sequence to its privileges in GRANT syntax. A column privilege looks like `UPDATE (queued)`."""
 
 BECOME = "CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END"

@@ -11,8 +11,6 @@ wrong type. A change log entry with an OID but no signature means that any row m
 written when the table is truncated, or when its triggers are replaced or removed.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Protocol
 

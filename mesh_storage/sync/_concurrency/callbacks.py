@@ -1,7 +1,5 @@
 """Validate and call the functions passed to `run` and `consume`."""
 
-from __future__ import annotations
-
 import inspect
 import operator
 from collections.abc import Callable

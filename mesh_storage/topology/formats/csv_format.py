@@ -1,7 +1,5 @@
 """Read CSV as spreadsheets save it, and write CSV that a spreadsheet cannot mistake for formulas."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """Read and write GraphML as a stream, keeping only the attributes of its nodes and edges."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator

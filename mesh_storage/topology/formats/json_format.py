@@ -1,7 +1,5 @@
 """Read our own JSON, node-link JSON and lists of devices, and write our own JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Read the worksheets of an Excel workbook, with openpyxl."""
 
-from __future__ import annotations
-
 import io
 import re
 import warnings
@@ -46,7 +44,7 @@ _DEVICE_HEADER = re.compile(rf"({_DEVICE})(name)?|mac(address)?|serial(number|no
 _NAME_HEADER = re.compile(rf"{_DEVICE}|({_DEVICE}|ap|accesspoint|firewall|printer|camera)?name")
 _GATEWAY_HEADER = re.compile(r"gateway|gw")
 _UNCALCULATED = BrokenCell("the formula has no stored result")
-_STORED_EMPTY = object()
+_STORED_EMPTY = sentinel("_STORED_EMPTY")
 """Stands for a cell that is in the file but has no value, because it has only a style or only a formula."""
 _LAST_ROW = 2**20
 _MAX_CELLS = 20_000_000

@@ -3,8 +3,6 @@
 python like_macos.py SCRIPT [ARGUMENT ...]
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import runpy

@@ -1,7 +1,5 @@
 """Helpers to start client processes of the bundled server and to find the server's own processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that forked children can use an open storage without affecting the parent process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Tests for the choice between an installed PostgreSQL and the bundled one."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for the bundled server in an imitation of macOS, and for its error on Windows."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

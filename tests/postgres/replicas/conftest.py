@@ -1,7 +1,5 @@
 """Fixtures for a primary with two standbys, and for sync and async storages that read from them."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import random

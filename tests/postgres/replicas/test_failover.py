@@ -1,7 +1,5 @@
 """After a standby is promoted, replica reads never return data from a timeline that has diverged from the primary."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

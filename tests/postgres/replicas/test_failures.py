@@ -1,7 +1,5 @@
 """Tests of replica reads when a replica or the primary crashes or freezes, or when a recovery conflict occurs."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

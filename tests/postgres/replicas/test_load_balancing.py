@@ -1,7 +1,5 @@
 """Concurrent reads use the connections of every replica."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import ExitStack
 

@@ -3,8 +3,6 @@
 REPLICAS_PROCESSES=200 REPLICAS_TRIES=100000 python -m pytest --capture=no tests/postgres/replicas/test_positions.py
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests of read routing: a sufficiently current replica serves the read, with the primary as fallback."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

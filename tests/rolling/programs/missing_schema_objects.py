@@ -3,8 +3,6 @@
 Empty output means that the release is compatible.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from typing import Any

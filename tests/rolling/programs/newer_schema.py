@@ -1,7 +1,5 @@
 """A pytest plugin that makes a release's tests use the schema of this checkout."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

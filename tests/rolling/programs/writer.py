@@ -4,8 +4,6 @@ For each line on stdin, print the total number of writes and the longest write i
 program exits at the end of stdin. It exits with an error if a write fails permanently or a storage cannot be opened.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import sys

@@ -1,7 +1,5 @@
 """A database with the sample aggregates, one mesh and one node, opened through both APIs."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import psycopg

@@ -1,7 +1,5 @@
 """A three-level aggregate with a many-to-many relationship, and a model with values that change in place."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Objects that the caller passes to a unit of work, and their state after a rollback."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

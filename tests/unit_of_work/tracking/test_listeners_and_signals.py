@@ -1,7 +1,5 @@
 """The application's listeners and signal handlers behave in a unit of work as they do with a plain Session."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Models with `Mutable` values, inheritance or optional columns work as they do with a plain Session."""
 
-from __future__ import annotations
-
 import pickle
 import typing
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A read of objects that the session already has, and their relationships after a commit."""
 
-from __future__ import annotations
-
 import weakref
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A habit from a plain Session works with the repositories too, or raises."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from datetime import datetime

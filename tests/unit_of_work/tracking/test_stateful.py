@@ -11,8 +11,6 @@ They must be equal. These are all the intended differences.
 To search for longer, set STATEFUL_EXAMPLES to a number of examples.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from contextlib import ExitStack, suppress

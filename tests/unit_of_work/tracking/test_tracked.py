@@ -1,7 +1,5 @@
 """In a unit of work, the model repositories return the objects of `uow.session`."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading
