@@ -10,5 +10,6 @@ if find_spec("fastapi") is None:
 from mesh_storage.fastapi._dependency import unit_of_work
 from mesh_storage.fastapi._lifespan import lifespan
 from mesh_storage.fastapi._responses import handle_errors
+from mesh_storage.fastapi._storages import get_storage
 
-__all__ = ["handle_errors", "lifespan", "unit_of_work"]
+__all__ = ["get_storage", "handle_errors", "lifespan", "unit_of_work"]

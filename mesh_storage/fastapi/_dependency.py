@@ -16,7 +16,7 @@ from fastapi.requests import HTTPConnection
 
 from mesh_storage._postgres.transaction.options import Durability, Isolation
 from mesh_storage._util.arguments import Duration
-from mesh_storage.fastapi._storages import Storage, get_pool
+from mesh_storage.fastapi._storages import Storage, get_pool, get_storage
 from mesh_storage.sync.storage import MeshStorage
 
 
@@ -32,7 +32,7 @@ class Options(TypedDict, total=False):
     position: bool
 
 
-def unit_of_work(storage: Storage, **options: Unpack[Options]) -> Any:
+def unit_of_work(storage: Storage | None = None, **options: Unpack[Options]) -> Any:
     """Return a dependency for `Annotated[UnitOfWork, ...]` or `Annotated[AsyncUnitOfWork, ...]`.
 
     The unit of work is committed before the response is sent, or rolled back if the handler raises. In one request, all
@@ -40,14 +40,15 @@ def unit_of_work(storage: Storage, **options: Unpack[Options]) -> Any:
     loop instead of in threads.
 
     Args:
-        storage: A sync or async storage, which may be lazy.
+        storage: A sync or async storage, which may be lazy. By default, the one that `get_storage` returns.
         options: `read_only`, `isolation`, `durability`, `timeout`, `replica`, `max_lag` and `position`, as for `begin`.
 
     Raises:
         InvalidInputError: `storage` is not a storage, or an option is invalid.
     """
-    get_pool(storage)
-    storage.begin(**options)  # This validates the options, and does not connect.
+    if storage is not None:
+        get_pool(storage)
+        storage.begin(**options)  # This validates the options, and does not connect.
     opener = _Opener(storage, tuple(sorted(options.items())))
     plain = params.Depends(opener, scope="function")  # With the default scope, the response would precede the commit.
 
@@ -63,23 +64,24 @@ def unit_of_work(storage: Storage, **options: Unpack[Options]) -> Any:
 class _Opener:
     """Opens a unit of work. FastAPI calls only one of several equal dependencies in a request."""
 
-    storage: Storage
+    storage: Storage | None
     options: tuple[tuple[str, Any], ...]
 
     async def __call__(self, connection: HTTPConnection) -> AsyncGenerator[object]:
-        if not isinstance(self.storage, MeshStorage):
-            async with self.storage.begin(**dict(self.options)) as uow:
+        storage = self.storage or await get_storage(connection)
+        if not isinstance(storage, MeshStorage):
+            async with storage.begin(**dict(self.options)) as uow:
                 yield uow
             return
         block = ExitStack()
         leave: Callable[..., bool | None] = block.__exit__
         async with AsyncExitStack() as stack:
             admitted = connection.scope.setdefault("mesh_storage.admitted", [])
-            if self.storage not in admitted:  # A request that held one slot could wait forever for a second.
-                await stack.enter_async_context(_Admission.get(self.storage))
-                admitted.append(self.storage)
+            if storage not in admitted:  # A request that held one slot could wait forever for a second.
+                await stack.enter_async_context(_Admission.get(storage))
+                admitted.append(storage)
             stack.push_async_exit(partial(_finish, leave))
-            yield await _finish(block.enter_context, self.storage.begin(**dict(self.options)))
+            yield await _finish(block.enter_context, storage.begin(**dict(self.options)))
 
 
 async def _finish[*Ts, T](function: Callable[[*Ts], T], *args: *Ts) -> T:

@@ -9,6 +9,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 
+from fastapi import FastAPI
+
 from mesh_storage._queue.handlers import DEFAULT_STOP
 from mesh_storage._util.arguments import check_done
 from mesh_storage._util.signals import announce_shutdown, has_handler
@@ -46,10 +48,12 @@ def lifespan(storage: Storage, *tasks: Task) -> Callable[[object], AbstractAsync
         raise InvalidInputError("a task must be a function, such as lambda: storage.consume(...)", field="tasks")
 
     @asynccontextmanager
-    async def run(_app: object) -> AsyncGenerator[None]:
+    async def run(app: object) -> AsyncGenerator[None]:
         if pool.closed:
             raise ClosedError("the storage is closed; create a new storage and application for each start")
         await _call(storage, pool.make_ready, None)
+        if isinstance(app, FastAPI):
+            app.state.mesh_storage = storage
         with announce_shutdown(storage.end_long_polls):
             supervisor = _Supervisor(storage, tasks)
             try:

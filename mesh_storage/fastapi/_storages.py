@@ -2,7 +2,9 @@
 
 from typing import Any
 
-from mesh_storage.errors import InvalidInputError
+from fastapi.requests import HTTPConnection
+
+from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.sync.storage import MeshStorage
 lazy from mesh_storage.aio import AsyncMeshStorage
 
@@ -18,3 +20,18 @@ def get_pool(storage: Storage) -> Any:
             field="storage",
         )
     return pool
+
+
+async def get_storage(connection: HTTPConnection) -> Any:
+    """Return the storage of the application's `lifespan`. Use it as `Annotated[MeshStorage, Depends(get_storage)]`.
+
+    Raises:
+        ConfigurationError: That lifespan has not run.
+    """
+    storage = getattr(connection.app.state, "mesh_storage", None)
+    if storage is None:
+        raise ConfigurationError(
+            "this application has no storage, because its lifespan has not run; pass lifespan=lifespan(storage) to "
+            "FastAPI, and use a TestClient in a with block. For a mounted application, set app.state.mesh_storage"
+        )
+    return storage

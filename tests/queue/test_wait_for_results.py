@@ -93,10 +93,12 @@ def test_invalid_calls_are_rejected(storage):
         uow.messages.wait_for_results("m", timeout=1)
 
 
-def test_end_long_polls_returns_the_counts(storage):
-    with waiting(storage, send(storage)) as (call,):
-        storage.end_long_polls()
-        assert call.result(10) == {"due": 1}
+def test_end_long_polls_does_not_end_the_wait(storage):
+    message_id = send(storage)
+    storage.end_long_polls()
+    with waiting(storage, message_id) as (call,):
+        storage.messages.ack(storage.messages.claim("gw"), json=None)
+        assert call.result(10) == {"done": 1}
 
 
 def test_close_ends_the_wait(open_storage, mesh_storage_url):

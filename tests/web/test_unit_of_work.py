@@ -11,9 +11,9 @@ import pytest
 from fastapi import Depends, FastAPI, HTTPException
 from sqlalchemy import Engine, event, text
 
-from mesh_storage import InvalidInputError, MeshStorage, Node, Settings, UnitOfWork
+from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Node, Settings, UnitOfWork
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.fastapi import handle_errors, lifespan, unit_of_work
+from mesh_storage.fastapi import get_storage, handle_errors, lifespan, unit_of_work
 from tests.web.conftest import call
 
 
@@ -184,3 +184,29 @@ def test_only_a_storage_is_accepted(mesh_storage, function):
 def test_invalid_option_is_rejected_at_once(mesh_storage):
     with pytest.raises(InvalidInputError, match="isolation"):
         unit_of_work(mesh_storage, isolation="high")
+
+
+def test_dependencies_without_an_argument_use_the_storage_of_the_lifespan(open_lazily, mesh_storage):
+    storage = open_lazily()
+    app = FastAPI()
+
+    @app.post("/")
+    async def put(uow: Annotated[Any, unit_of_work()], found: Annotated[Any, Depends(get_storage)]):
+        await call(uow.state.put, "key", b"value")
+        return found is storage
+
+    (response,) = request_all(app, storage, "/")
+    assert response.json() is True
+    assert mesh_storage.state.get("key").value == b"value"
+
+
+def test_dependency_without_a_lifespan_names_the_remedy():
+    app = FastAPI()
+
+    @app.post("/")
+    async def use(_uow: Annotated[Any, unit_of_work()]):
+        pass
+
+    client = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1")
+    with pytest.raises(ConfigurationError, match="lifespan has not run"):
+        asyncio.run(client.post("/"))

@@ -61,7 +61,7 @@ class AsyncSharedState:
         self.workers = AsyncWorkerPools(pool, settings, per_worker) if settings.citus_direct else None
         self.batcher = AsyncBatcher(pool, self.in_flight, settings, self.workers) if settings.auto_batch else None
         self.poller = AsyncDeliveryPoller(pool, self.in_flight, self.workers)
-        self.result_poller = AsyncResultPoller(pool, self.in_flight, self.poller)
+        self.result_poller = AsyncResultPoller(pool, self.in_flight)
         self.releases = AsyncFairSemaphore(2)
         """Limits the connections that release the leases of cancelled claims."""
         self.unreleased = deque[list[Delivery]]()

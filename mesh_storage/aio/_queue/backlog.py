@@ -97,10 +97,11 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
     async def wait_for_results(self, message_id: str, *, timeout: Duration) -> Counter[str]:  # noqa: ARG002 - the storage's proxy implements this signature
         """Return `count_results` once every delivery of a message has ended or is dead, or else after `timeout`.
 
-        Call it on a storage or a view, not on a unit of work. It holds no connection while it waits, and returns early
-        after `end_long_polls`. An unknown message has no deliveries, so its empty counts are returned at once.
+        Call it on a storage or a view, not on a unit of work. It holds no connection while it waits. An unknown message
+        has no deliveries, so its empty counts are returned at once.
 
         Raises:
+            ClosedError: The storage was closed during the wait.
             InvalidInputError: An argument is invalid. The error names the argument.
         """
         raise InvalidInputError(

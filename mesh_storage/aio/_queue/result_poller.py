@@ -15,7 +15,6 @@ from mesh_storage.aio._citus.shards import is_single_server
 from mesh_storage.aio._concurrency.primitives import start_detached
 from mesh_storage.aio._direct.call import AsyncInFlight
 from mesh_storage.aio._postgres.pool import AsyncPool
-from mesh_storage.aio._queue.delivery_poller import AsyncDeliveryPoller
 from mesh_storage.errors import MeshStorageError
 
 _OPTIONS = TransactionOptions(read_only=True, timeout=1.0)
@@ -28,10 +27,9 @@ _TURNS = 10
 class AsyncResultPoller:
     """Polls on behalf of all callers of one storage that wait for results. Each caller then counts its own."""
 
-    def __init__(self, pool: AsyncPool, in_flight: AsyncInFlight, long_polls: AsyncDeliveryPoller) -> None:
+    def __init__(self, pool: AsyncPool, in_flight: AsyncInFlight) -> None:
         self._pool = pool
         self._in_flight = in_flight
-        self._long_polls = long_polls
         self.after_fork()
         renew_after_fork(self)
 
@@ -44,8 +42,11 @@ class AsyncResultPoller:
         """The notifications of the running background task."""
 
     def should_stop(self) -> bool:
-        """Return whether the storage is closing, or has ended its long polls."""
-        return self._in_flight.is_closing or self._long_polls.has_ended
+        """Return whether the storage is closing, after which the next count of each caller raises `ClosedError`.
+
+        `end_long_polls` must not end these waits, because a rollout would take that for the timeout of its wave.
+        """
+        return self._in_flight.is_closing
 
     def add(self, waiter: asyncio.Event, message_id: str) -> None:
         """Register a caller before each of its waits. It must call `remove` after the last one."""
