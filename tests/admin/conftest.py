@@ -20,7 +20,8 @@ def url(mesh_storage_databases):
 def raw(url):
     """Yield a plain connection to the database, whose tables are empty."""
     with psycopg.connect(url, autocommit=True) as connection:
-        for table in ("admin_gateways", "admin_sites", "nodes", "mesh_messages", "mesh_node_state", "mesh_state"):
+        own = [table.name for table in reversed(Admin.metadata.sorted_tables)]
+        for table in (*own, "nodes", "mesh_messages", "mesh_node_state", "mesh_state"):
             connection.execute(f"DELETE FROM {table}".encode())
         yield connection
 

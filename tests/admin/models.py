@@ -1,8 +1,9 @@
 """The models of an admin API."""
 
+from decimal import Decimal
 from typing import Any, ClassVar
 
-from sqlalchemy import CheckConstraint, ForeignKey, Index, String, UniqueConstraint, func
+from sqlalchemy import CheckConstraint, ForeignKey, Index, Numeric, String, UniqueConstraint, func
 from sqlalchemy.dialects.postgresql import INET, JSONB
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship, validates
 
@@ -44,3 +45,25 @@ class Gateway(Admin):
         if not value.startswith(("v", "V")):
             raise ValueError("firmware must start with v")
         return value.lower()
+
+
+class Meter(Admin):
+    __tablename__ = "admin_meters"
+    __table_args__ = (Index("admin_meters_in_use", "serial", unique=True, postgresql_where="is_active"),)
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    kind: Mapped[str] = mapped_column()
+    serial: Mapped[str | None]
+    is_active: Mapped[bool] = mapped_column(default=True)
+    price: Mapped[Decimal | None] = mapped_column(Numeric(5, 2), CheckConstraint("price >= 0"), unique=True)
+
+    __mapper_args__: ClassVar = {"polymorphic_on": kind, "polymorphic_identity": "meter"}
+
+
+class GasMeter(Meter):
+    __tablename__ = "admin_gas_meters"
+
+    meter_id: Mapped[int] = mapped_column(ForeignKey(Meter.id, ondelete="CASCADE"), primary_key=True)
+    low: Mapped[int | None] = mapped_column(CheckConstraint("low >= 0"))
+
+    __mapper_args__: ClassVar = {"polymorphic_identity": "gas"}

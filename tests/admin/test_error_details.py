@@ -1,13 +1,14 @@
 """Tests of the attributes `field` and `index` of errors."""
 
 import pickle
+from decimal import Decimal
 
 import pytest
 from sqlalchemy import text
 
 from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, MissingReferenceError, Node, Route
-from tests.admin.models import Gateway, Site
-from tests.support.helpers import message, node
+from tests.admin.models import GasMeter, Gateway, Meter, Site
+from tests.support.helpers import listening, message, node
 
 
 def failure(kind, call, *args, **options):
@@ -70,6 +71,42 @@ def test_error_finds_the_outdated_object(storage, raw):
     assert failure(ConflictError, sites.put_many, stored)[1] == 1
 
 
+def test_error_does_not_blame_an_object_outside_a_partial_index(storage):
+    meters = [Meter(serial="a", is_active=is_active) for is_active in (True, False, True)]
+    assert failure(AlreadyExistsError, storage.repository(Meter).add_many, meters)[1] is None
+
+
+def test_error_does_not_take_none_for_the_text_null(storage):
+    sites = storage.repository(Site)
+    sites.add(Site(name="a", contact="null"))
+    assert failure(AlreadyExistsError, sites.add_many, [Site(name="b", contact="null"), Site(name="c")])[1] == 0
+
+
+def test_error_does_not_blame_an_object_because_the_server_prints_another_differently(storage):
+    meters = [Meter(price=Decimal("1.5")), Meter(serial="a", price=-1)]
+    assert failure(InvalidInputError, storage.repository(Meter).add_many, meters)[1] in (None, 1)
+
+
+def test_error_compares_only_the_table_of_the_rejected_row(storage):
+    meters = [GasMeter(low=10**9), GasMeter(serial="a", low=-1)]
+    assert failure(InvalidInputError, storage.repository(GasMeter).add_many, meters)[1] == 1
+
+
+def test_error_of_a_listener_does_not_blame_an_object_that_omits_an_optional_value(storage):
+    def reject(_mapper, _connection, target):
+        if target.contact == "root":
+            raise InvalidInputError("this contact is reserved", field="Site.contact")
+
+    sites = [Site(name="a"), Site(name="b", contact="root")]
+    with listening("before_insert", reject, Site):
+        assert failure(InvalidInputError, storage.repository(Site).add_many, sites) == ("Site.contact", None)
+
+
+def test_error_finds_a_repeated_key_of_any_type(storage):
+    meters = [Meter(price=price) for price in (None, None, Decimal("1.5"), Decimal("1.5"))]
+    assert failure(AlreadyExistsError, storage.repository(Meter).add_many, meters) == ("Meter.price", 3)
+
+
 def test_error_names_a_foreign_key_and_a_composite_key(storage, site):
     gateways = storage.repository(Gateway)
     gateways.add(Gateway(site_id=site.id, slot=1))
@@ -97,7 +134,8 @@ def test_error_names_the_field_and_position_of_a_library_object(storage):
 
 
 @pytest.mark.usefixtures("site")
-def test_error_names_the_field_under_row_level_security(storage, raw):
+@pytest.mark.parametrize(("name", "index"), [("ams", None), ("fra", 1)])
+def test_error_names_the_field_under_row_level_security(storage, raw, name, index):
     raw.execute("ALTER TABLE admin_sites ENABLE ROW LEVEL SECURITY")
     try:
         with storage.unit_of_work() as uow:
@@ -105,7 +143,7 @@ def test_error_names_the_field_under_row_level_security(storage, raw):
             uow.session.execute(text("CREATE POLICY everything ON admin_sites USING (true)"))
             uow.session.execute(text("GRANT ALL ON admin_sites, admin_sites_id_seq TO pg_monitor"))
             uow.session.execute(text("SET LOCAL ROLE pg_monitor"))
-            sites = [Site(name="fra"), Site(name="ams")]
-            assert failure(AlreadyExistsError, uow.repository(Site).add_many, sites) == ("Site.name", None)
+            sites = [Site(name="fra"), Site(name=name)]
+            assert failure(AlreadyExistsError, uow.repository(Site).add_many, sites) == ("Site.name", index)
     finally:
         raw.execute("ALTER TABLE admin_sites DISABLE ROW LEVEL SECURITY")
