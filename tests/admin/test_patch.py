@@ -1,10 +1,12 @@
 """Tests of `patch`, and of `delete` with `if_version`."""
 
+from contextlib import suppress
+
 import pytest
 from sqlalchemy import event
 
 from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, Node, NotFoundError
-from tests.admin.models import Gateway, Site
+from tests.admin.models import GasMeter, Gateway, Site
 from tests.support.helpers import at_once, listening, node, refused
 
 
@@ -40,6 +42,13 @@ def test_patch_refuses_a_name_that_is_no_writable_column(site, repositories, nam
     with refused(f"Site.{name}"):
         repositories.repository(Site).patch(site.id, {"racks": 1, name: 5})
     assert repositories.repository(Site).get(site.id).racks == 0
+
+
+def test_patch_refuses_the_primary_key_of_a_joined_table(storage):
+    meters = storage.repository(GasMeter)
+    meter = meters.add(GasMeter())
+    with refused("GasMeter.meter_id"):
+        meters.patch(meter.id, {"meter_id": meter.id + 1})
 
 
 def test_patch_refuses_a_version_that_cannot_be_compared(gateway, repositories):
@@ -105,9 +114,23 @@ def test_patch_compares_the_row_and_not_an_object_that_the_block_holds(storage, 
         raw.execute("UPDATE admin_sites SET racks = 5, version = 2")
         with pytest.raises(ConflictError):
             uow.repository(Site).patch(site.id, {"racks": 0}, if_version=1)
-        assert uow.repository(Site).patch(site.id, {"racks": 0}) is held
+        assert uow.repository(Site).patch(site.id, {"racks": 0}, if_version=2) is held
         assert (held.racks, held.version) == (0, 3)
     assert raw.execute("SELECT racks, version FROM admin_sites").fetchall() == [(0, 3)]
+
+
+@pytest.mark.parametrize("if_version", [None, 1], ids=["applied", "rejected"])
+def test_patch_does_not_hide_a_conflict_of_an_object_that_the_block_holds(storage, raw, site, if_version):
+    with storage.unit_of_work() as uow:
+        held = uow.repository(Site).get(site.id)
+        racks = held.racks
+        raw.execute("UPDATE admin_sites SET racks = 5, version = 2")
+        with suppress(ConflictError):
+            uow.repository(Site).patch(site.id, {"contact": "me"}, if_version=if_version)
+        held.racks = racks + 1
+        with pytest.raises(ConflictError):
+            uow.commit()
+    assert raw.execute("SELECT racks FROM admin_sites").fetchall() == [(5,)]
 
 
 def test_concurrent_patches_conflict_only_with_a_version(storage, site):

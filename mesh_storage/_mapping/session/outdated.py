@@ -202,6 +202,11 @@ class OutdatedObjects:
             else:  # The enclosing write still needs the current versions.
                 outer.include(kept)
 
+    def accept_version(self, state: _State) -> None:
+        """Exempt an object from `keeping_versions`, because the caller has named the current version of its row."""
+        if self._stale is not None:
+            self._stale.discard(state)
+
     @contextmanager
     def comparing_versions(self, states: Iterable[_State]) -> Generator[None]:
         """Surround a refresh of these objects, and tell `keeping_versions` which versions it changes."""

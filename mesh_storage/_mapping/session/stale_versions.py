@@ -43,6 +43,9 @@ class StaleVersions:
         if (version := get_version(state)) is not NO_VALUE and version != stored:
             self.add(state, version, is_outdated=is_outdated)
 
+    def discard(self, state: InstanceState[Any]) -> None:
+        self._versions.pop(state, None)
+
     def include(self, other: StaleVersions) -> None:
         self._versions = other._versions | self._versions
 
