@@ -4,9 +4,12 @@ import ast
 import asyncio
 import inspect
 import textwrap
+from contextlib import asynccontextmanager, contextmanager
+from functools import wraps
 
 import pytest
-from sqlalchemy import func, select
+from sqlalchemy import event, func, select
+from sqlalchemy.orm import with_loader_criteria
 
 from mesh_storage import (
     InvalidInputError,
@@ -283,3 +286,92 @@ def test_own_repository_works_under_asyncio(url, is_measured):
             return await sites.count_racks(), [name async for name in sites.names()]
 
     assert asyncio.run(main()) == (2, ["ams", "fra"])
+
+
+def test_method_with_the_name_of_another_repositorys_stream_runs(repositories):
+    class Subscribers(ModelRepository[Site]):
+        def subscribe(self, name):
+            return self.add(Site(name=name))
+
+    repositories.repository(Subscribers).subscribe("ams")
+    assert repositories.repository(Site).count() == 1
+
+
+def test_decorated_generator_returns_what_its_decorator_returns(storage):
+    def collected(method):
+        return wraps(method)(lambda *args: [*method(*args)])
+
+    class Decorated(ModelRepository[Site]):
+        @collected
+        def open(self, names):
+            for name in names:
+                yield self.add(Site(name=name)).name
+
+        @contextmanager
+        def editing(self, name):
+            yield self.get(Site.name == name, for_update=True)
+
+    assert storage.repository(Decorated).open("ab") == ["a", "b"]
+    with storage.begin() as uow, uow.repository(Decorated).editing("a") as site:
+        site.racks = 1
+    assert storage.repository(Site).count(Site.racks == 1) == 1
+
+
+def test_inherited_methods_do_not_bypass_a_constructor(storage):
+    def restrict(execution):
+        execution.statement = execution.statement.options(with_loader_criteria(Site, Site.country == "nl"))
+
+    class Restricted(ModelRepository[Site]):
+        def __init__(self, *args):
+            super().__init__(*args)
+            event.listen(self.session, "do_orm_execute", restrict)
+
+    storage.repository(Site).add_many([Site(name="ams"), Site(name="fra", country="de")])
+    with storage.begin() as uow:
+        assert uow.repository(Restricted).count() == 1
+    assert storage.repository(Restricted).count() == 1
+    assert [site.name for site in storage.repository(Restricted).stream()] == ["ams"]
+
+
+@pytest.mark.usefixtures("raw")
+def test_direct_call_is_retried_with_the_same_items_of_an_async_iterator(url):
+    failures = [SerializationError()]
+
+    class Importer(AsyncModelRepository[Site]):
+        async def open(self, names):
+            async for name in names:
+                await self.add(Site(name=name))
+            if failures:
+                raise failures.pop()
+
+    async def read_names():
+        yield "ams"
+        yield "fra"
+
+    async def main():
+        async with AsyncMeshStorage.open(url) as storage:
+            await storage.repository(Importer).open(read_names())
+            return await storage.repository(Site).count()
+
+    assert asyncio.run(main()) == 2
+
+
+@pytest.mark.usefixtures("raw")
+def test_telemetry_leaves_context_managers_and_plain_generators_alone_under_asyncio(url):
+    class Helpers(AsyncModelRepository[Site]):
+        @asynccontextmanager
+        async def opening(self, name):
+            yield await self.add(Site(name=name))
+
+        def spell(self, site):
+            yield from site.name
+
+    async def main():
+        async with (
+            AsyncMeshStorage.open(url, telemetry=Recorder().telemetry()) as storage,
+            storage.begin() as uow,
+            uow.repository(Helpers).opening("ams") as site,
+        ):
+            return [*uow.repository(Helpers).spell(site)]
+
+    assert asyncio.run(main()) == ["a", "m", "s"]

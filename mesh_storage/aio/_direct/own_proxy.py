@@ -5,8 +5,8 @@ example, the commit stores an edit of an object that the method has read. The in
 """
 
 import inspect
-from collections.abc import AsyncGenerator
-from functools import cache, cached_property, wraps
+from collections.abc import AsyncGenerator, Callable
+from functools import cache, cached_property, partial, wraps
 from operator import methodcaller
 from typing import Any, NamedTuple, cast
 
@@ -51,6 +51,9 @@ def _build_class(given: Any) -> type[AsyncRepositoryProxy]:
     if any(hasattr(own.base, name) for name in names):
         # For example, `get` calls `find`, and a batch of `get` calls would bypass an override of that method.
         names.update(name for name, member in inspect.getmembers(own.base) if hasattr(member, "delegates"))
+    if inspect.getattr_static(own.kind, "__init__") is not inspect.getattr_static(own.base, "__init__"):
+        # A constructor may affect every method, for example with a listener on the session.
+        names.update(name for name, _ in inspect.getmembers(own.base, inspect.isfunction) if name[0] != "_")
     members = {name: _forward(given, name) for name in names}
     return type(own.kind.__name__, (proxy_class(own.base),), {**members, "__doc__": own.kind.__doc__, "__slots__": ()})
 
@@ -78,7 +81,7 @@ def _forward(given: Any, name: str) -> Any:
 
     if isinstance(inspect.getattr_static(kind, name), _NEED_NO_TRANSACTION) or not callable(member):
         return property(read)
-    if returns_iterator(name, member):
+    if returns_iterator(kind, name, member) or inspect.isasyncgenfunction(inspect.unwrap(member)):
         return wraps(member)(iterate)
     return wraps(member)(call if is_awaited(member) else refuse)
 
@@ -103,10 +106,12 @@ async def _run_method(storage: Any, executor: AsyncCallExecutor, call: _OwnCall)
     label = f"{own.kind.__name__}.{call.method}"
     if hasattr(own.base, call.method):
         call_mode(getattr(own.base, call.method), call.args, call.kwargs)  # This rejects `for_update`.
-    args = tuple(map(make_repeatable, call.args))
-    kwargs = {keyword: make_repeatable(value) for keyword, value in call.kwargs.items()}
+    positional = [await _record_argument(value) for value in call.args]
+    named = {keyword: await _record_argument(value) for keyword, value in call.kwargs.items()}
 
     async def work(uow: AsyncUnitOfWork) -> tuple[Any, bool]:
+        args = [replay() for replay in positional]
+        kwargs = {keyword: replay() for keyword, replay in named.items()}
         started: Any = getattr(uow.repository(call.repository), call.method)(*args, **kwargs)
         if inspect.isasyncgen(started) or inspect.isgenerator(started):
             # The transaction ends with the call, so it cannot wait for the caller's loop.
@@ -121,6 +126,14 @@ async def _run_method(storage: Any, executor: AsyncCallExecutor, call: _OwnCall)
         options |= {"read_only": True, "lease": None}
     result, is_stream = await storage.run(work, **options)
     return _yield_items(result) if is_stream else result
+
+
+async def _record_argument(value: Any) -> Callable[[], Any]:
+    """Return a function that gives each attempt the argument. A retry would otherwise find an iterator exhausted."""
+    if hasattr(value.__class__, "__anext__"):
+        return partial(_yield_items, [item async for item in value])
+    repeatable = make_repeatable(value)
+    return lambda: repeatable
 
 
 async def _yield_items(items: list[Any]) -> AsyncGenerator[Any]:

@@ -9,6 +9,7 @@ from contextlib import aclosing
 from functools import partial, update_wrapper
 from typing import Any
 
+from mesh_storage._mapping.repository_classes import is_library_repository
 from mesh_storage._postgres.observers import OperationObserver, UnitOfWorkObserver
 from mesh_storage.aio._concurrency.callbacks import is_awaited
 from mesh_storage.aio.repositories.consensus_log import AsyncConsensusLogRepository
@@ -17,10 +18,12 @@ STREAMS = frozenset({"stream", "stream_dead", "stream_results", "subscribe", "wi
 """The repository methods that return iterators."""
 
 
-def returns_iterator(name: str, method: Callable[..., object]) -> bool:
-    """Return whether a method is one of those, or a generator function of an application's own repository."""
-    function = inspect.unwrap(method)
-    return name in STREAMS or inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)
+def returns_iterator(kind: type, name: str, method: Callable[..., object]) -> bool:
+    """Return whether a method is or overrides one of those, or is a generator function of this API."""
+    # An application's `subscribe` may be a write, which would never run if it waited for the caller to iterate.
+    if name in STREAMS and any(hasattr(base, name) for base in filter(is_library_repository, kind.__mro__)):
+        return True
+    return inspect.isasyncgenfunction(method) or (inspect.isgeneratorfunction(method) and is_awaited(method))
 
 
 class AsyncInstrumentedRepository:
@@ -49,7 +52,7 @@ class AsyncInstrumentedRepository:
         # The `group` method runs no query. It returns another repository, which must be instrumented too.
         if name == "group" and isinstance(self._repository, AsyncConsensusLogRepository):
             return self._group
-        is_stream = returns_iterator(name, method)
+        is_stream = returns_iterator(type(self._repository), name, method)
         if not is_stream and not is_awaited(method):
             return method
         operation = self._unit.operation(self._name, name)
