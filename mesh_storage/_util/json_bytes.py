@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from contextlib import suppress
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, cast
@@ -95,14 +95,39 @@ def _dump_model(model: Any) -> object:
         with suppress(ValueError, PydanticUserError):  # These errors quote the value.
             adapter = _adapt(model.__class__)
             text = adapter.dump_json(model, by_alias=by_alias, round_trip=True, warnings="error")
-            restored = adapter.validate_json(text)
-            # Dumps ignore private attributes, and also compare the objects of a dataclass with `eq=False`.
-            if restored == model or adapter.dump_python(restored) == adapter.dump_python(model):
+            if _has_same_fields(adapter.validate_json(text), model):
                 return json.loads(text)
     raise _reject(
-        f"contains a {type(model).__name__} that would not read back equal; check its fields for NaN, secrets and "
-        "values that differ from their annotations"
+        f"contains a {type(model).__name__} that would not read back equal; check its fields for NaN, secrets, "
+        "excluded values, and values that differ from their annotations, such as objects of a subclass"
     )
+
+
+def _has_same_fields(restored: Any, given: Any) -> bool:
+    """Compare two values, ignoring private attributes and a dataclass's `eq=False`.
+
+    Their dumps would also be equal if both omitted an excluded field, or the fields of a subclass.
+    """
+    if restored == given:
+        return True
+    if restored.__class__ is not given.__class__:
+        return False
+    found, expected = _list_members(restored), _list_members(given)
+    if found is None or expected is None or found.keys() != expected.keys():
+        return False
+    return all(_has_same_fields(found[key], member) for key, member in expected.items())
+
+
+def _list_members(value: Any) -> dict[Any, Any] | None:
+    """Return the members of a model or container by name, key or position, or None for any other value."""
+    kind = value.__class__
+    if is_dataclass(kind):
+        return {field.name: getattr(value, field.name, UNSET) for field in fields(kind)}
+    if hasattr(value, "__pydantic_fields_set__"):
+        return {name: vars(value).get(name, UNSET) for name in kind.__pydantic_fields__} | (value.model_extra or {})
+    if issubclass(kind, (list, tuple)):
+        return dict(enumerate(value))
+    return value if issubclass(kind, dict) else None
 
 
 def _reject(problem: str) -> InvalidInputError:

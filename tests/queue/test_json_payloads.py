@@ -36,6 +36,21 @@ class Report:
     detail: Any = None
 
 
+class Rollback(Upgrade):
+    reason: str
+
+
+class Plan(BaseModel):
+    steps: list[Upgrade] = []
+    note: str = Field("", exclude=True)
+    _draft: bool = False
+
+
+@dataclass(eq=False)
+class Batch:
+    plans: dict[str, Plan]
+
+
 UPGRADE = Upgrade(firmwareVersion="2.0", at=datetime(2027, 1, 1, tzinfo=UTC))
 CYCLE = []
 CYCLE.append(CYCLE)
@@ -65,6 +80,8 @@ def test_model_reads_back_equal(value):
         Report(("hush",)),
         Report((), {1: "hush"}),
         Report((), object()),
+        Plan(steps=[Rollback(firmwareVersion="1.0", reason="hush")]),
+        Plan(note="hush"),
     ],
     ids=lambda value: type(value).__name__,
 )
@@ -73,6 +90,12 @@ def test_value_that_would_change_is_rejected(value):
         command(json=value)
     assert caught.value.field == "json"
     assert "hush" not in str(caught.value)
+
+
+def test_private_attributes_and_identity_are_not_part_of_a_value():
+    plan = Plan(steps=[UPGRADE])
+    plan._draft = True
+    assert command(json=Batch({"a": plan})).json(Batch).plans == {"a": Plan(steps=[UPGRADE])}
 
 
 def test_message_takes_only_one_payload():
