@@ -26,6 +26,9 @@ class _ReentrantEvent(threading.Event):
         self._is_set = False
         self._waiters = set[SimpleQueue[None]]()
 
+    def __repr__(self) -> str:
+        return f"<stop_on_signals event: {'set' if self._is_set else 'unset'}>"
+
     def is_set(self) -> bool:
         return self._is_set
 

@@ -73,3 +73,10 @@ def test_signal_may_interrupt_any_line_of_the_event(method):
 def test_other_thread_gets_an_error():
     with ThreadPoolExecutor(1) as thread, pytest.raises(MeshStorageError, match="main thread"):
         thread.submit(stop_on_signals().__enter__).result()
+
+
+def test_event_shows_whether_it_is_set():
+    with stop_on_signals() as stop:
+        assert repr(stop).endswith(": unset>")
+        stop.set()
+        assert repr(stop).endswith(": set>")
