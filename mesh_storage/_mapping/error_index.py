@@ -36,7 +36,7 @@ def find_index(error: MeshStorageError, model: ModelInfo[Any], entities: Sequenc
         if not isinstance(entity, model.model) or id(entity) in seen:
             return index
         seen.add(id(entity))
-    rows = [vars(entity) for entity in entities]
+    rows: list[dict[str, Any]] = [vars(entity) for entity in entities]
     if names := vars(error).get(REPEATED_KEY):
         return _find_repeated_key(rows, names, nullable={name for name in names if model.columns[name].nullable})
     cause = error.__cause__
@@ -57,7 +57,7 @@ def _find_repeated_key(rows: list[dict[str, Any]], names: Sequence[str], nullabl
     for index, row in enumerate(rows):
         key = [row.get(name) for name in names]
         is_generated = any(row.get(name) is None and name not in nullable for name in names)
-        if is_generated or any(is_sql(value.__class__) for value in key):
+        if is_generated or any(is_sql(cast("type", value.__class__)) for value in key):
             continue
         if repr(key) in seen:
             return index

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from enum import Enum
@@ -124,10 +125,12 @@ def _list_members(value: Any) -> dict[Any, Any] | None:
     if is_dataclass(kind):
         return {field.name: getattr(value, field.name, UNSET) for field in fields(kind)}
     if hasattr(value, "__pydantic_fields_set__"):
-        return {name: vars(value).get(name, UNSET) for name in kind.__pydantic_fields__} | (value.model_extra or {})
-    if issubclass(kind, (list, tuple)):
-        return dict(enumerate(value))
-    return value if issubclass(kind, dict) else None
+        attributes: dict[str, Any] = vars(value)
+        extra: dict[str, Any] = value.model_extra or {}
+        return {name: attributes.get(name, UNSET) for name in kind.__pydantic_fields__} | extra
+    if isinstance(value, (list, tuple)):
+        return dict(enumerate(cast("Sequence[object]", value)))
+    return cast("dict[Any, Any]", value) if isinstance(value, dict) else None
 
 
 def _reject(problem: str) -> InvalidInputError:

@@ -52,7 +52,7 @@ class AsyncInstrumentedRepository:
         # The `group` method runs no query. It returns another repository, which must be instrumented too.
         if name == "group" and isinstance(self._repository, AsyncConsensusLogRepository):
             return self._group
-        is_stream = returns_iterator(type(self._repository), name, method)
+        is_stream = returns_iterator(self._repository.__class__, name, method)
         if not is_stream and not is_awaited(method):
             return method
         operation = self._unit.operation(self._name, name)
