@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, cast
 
 import sqlalchemy as sa
-from sqlalchemy.orm import QueryableAttribute, RelationshipProperty, aliased
+from sqlalchemy.orm import LoaderCriteriaOption, QueryableAttribute, RelationshipProperty, UserDefinedOption, aliased
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import ExecutableOption
@@ -22,6 +22,11 @@ from mesh_storage._postgres.statement import Plan, Row
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
+
+
+def list_row_filters(load: Sequence[Any]) -> list[Any]:
+    """Return the items of `load` that can hide the model's own rows, by themselves or through a listener."""
+    return [item for item in load if isinstance(item, (LoaderCriteriaOption, UserDefinedOption))]
 
 
 def checked_load(model: ModelInfo[Any], load: Any) -> list[Any]:

@@ -1,6 +1,7 @@
 """Tests of a page's total, and of sort orders that are given by name."""
 
 import pytest
+from sqlalchemy.orm import with_loader_criteria
 
 from mesh_storage import Message, Node
 from tests.admin.models import Site
@@ -29,6 +30,12 @@ def test_total_counts_all_matches_on_every_page(repositories):
     assert totals(page, Site.racks > 0, limit=4) == [4]
     assert totals(page, Site.racks > 9) == [0]
     assert page().total is None
+
+
+@pytest.mark.usefixtures("filled")
+def test_total_omits_the_rows_that_loader_criteria_hide(repositories):
+    load = [with_loader_criteria(Site, Site.racks == 2)]
+    assert totals(repositories.repository(Site).page, load=load, limit=1) == [2, 2]
 
 
 def test_total_applies_the_filters_of_nodes_messages_and_entries(repositories):

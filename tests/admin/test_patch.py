@@ -4,6 +4,7 @@ from contextlib import suppress
 
 import pytest
 from sqlalchemy import event
+from sqlalchemy.orm import with_loader_criteria
 
 from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, Node, NotFoundError
 from tests.admin.models import GasMeter, Gateway, Site
@@ -63,6 +64,14 @@ def test_patch_refuses_a_version_that_cannot_be_compared(gateway, repositories):
 def test_patch_of_a_missing_row_raises(repositories):
     with pytest.raises(NotFoundError):
         repositories.repository(Site).patch(404, {"racks": 1})
+
+
+def test_patch_does_not_find_a_row_that_loader_criteria_hide(site, repositories):
+    sites = repositories.repository(Site)
+    with pytest.raises(NotFoundError):
+        sites.patch(site.id, {"racks": 1}, load=[with_loader_criteria(Site, Site.country == "de")])
+    moved = sites.patch(site.id, {"country": "de"}, load=[with_loader_criteria(Site, Site.country == "nl")])
+    assert (moved.country, moved.racks, moved.version) == ("de", 0, 2)
 
 
 def test_patch_runs_validators_and_listeners(gateway, repositories):

@@ -148,7 +148,11 @@ class AsyncSessionCalls[M]:
         return keys
 
     async def count(self, criteria: Sequence[Criterion], build_query: Callable[[], Bound] | None = None) -> int:  # noqa: ARG002 - as in `look_up`
-        return int((await self._read(lambda reader: reader.select_matching(criteria, func.count())))[0][0])
+        return await self.count_visible(criteria, ())
+
+    async def count_visible(self, criteria: Sequence[Criterion], row_filters: Sequence[Any]) -> int:
+        """Count the matches that options such as `with_loader_criteria` do not hide."""
+        return int((await self._read(lambda reader: reader.select_matching(criteria, func.count()), row_filters))[0][0])
 
     async def exists(self, criteria: Sequence[Criterion]) -> bool:
         return bool(await self._read(lambda reader: reader.select_matching(criteria, true(), limit=1)))
