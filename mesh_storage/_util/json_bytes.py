@@ -125,12 +125,11 @@ def _list_members(value: Any) -> dict[Any, Any] | None:
     if is_dataclass(kind):
         return {field.name: getattr(value, field.name, UNSET) for field in fields(kind)}
     if hasattr(value, "__pydantic_fields_set__"):
-        attributes: dict[str, Any] = vars(value)
         extra: dict[str, Any] = value.model_extra or {}
-        return {name: attributes.get(name, UNSET) for name in kind.__pydantic_fields__} | extra
+        return {name: value.__dict__.get(name, UNSET) for name in kind.__pydantic_fields__} | extra
     if isinstance(value, (list, tuple)):
         return dict(enumerate(cast("Sequence[object]", value)))
-    return cast("dict[Any, Any]", value) if isinstance(value, dict) else None
+    return cast("dict[object, object]", value) if isinstance(value, dict) else None
 
 
 def _reject(problem: str) -> InvalidInputError:
