@@ -52,6 +52,22 @@ def _complete_message(model: Any, values: dict[str, Any]) -> None:
         values["content"] = json_bytes.encode(values.pop("json"))
 
 
+class _UnassignableMethod:
+    """Keeps `message.json = value` from hiding the method, after which `send` would send the former content."""
+
+    def __init__(self, function: Any) -> None:
+        self._function = function
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self._function.__get__(instance, owner)
+
+    def __set__(self, instance: object, value: object) -> None:
+        raise AttributeError("Message.json is a method; pass json= to the constructor of a new Message instead")
+
+
+type.__setattr__(Message, "json", _UnassignableMethod(Message.json))
+
+
 def note_assignment(name: str, state: InstanceState[Any], value: object, *_: object) -> None:
     """Report an assignment to the transaction that has returned the entry, and let a retry undo it."""
     check_not_shared(state)

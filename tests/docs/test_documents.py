@@ -146,7 +146,7 @@ def test_documented_python_examples_run(
         status, said = run("python", "-m", "pytest", "--capture=no", cwd=tmp_path)
         assert status == 0, said
     elif CHANGES_PROCESS.search(code):
-        status, said = run("python", "-u", "-c", code, cwd=tmp_path)
+        status, said = run("python", "-u", "-W", "ignore:Using `httpx` with", "-c", code, cwd=tmp_path)
         assert status == 0, said
     else:
         names: dict[str, Any] = {"storage": mesh_storage, "__name__": "document"}

@@ -138,3 +138,10 @@ def test_results_take_json_in_batches_and_in_a_unit_of_work(storage):
         storage.messages.ack(last, json=None)
     with pytest.raises(InvalidInputError, match="either result or json"):
         storage.messages.ack(last, result=b"", json=None)
+
+
+def test_assignment_to_json_is_refused():
+    message = Message(from_node="a", to_node="b", json=1)
+    with pytest.raises(AttributeError, match="pass json= to the constructor"):
+        message.json = 2
+    assert message.json() == 1

@@ -176,7 +176,7 @@ def test_unit_of_work_sees_the_tenant_of_an_earlier_dependency(open_lazily):
 
 @pytest.mark.parametrize("function", [unit_of_work, lifespan])
 def test_only_a_storage_is_accepted(mesh_storage, function):
-    for wrong in (mesh_storage.with_options(timeout=1), AsyncMeshStorage.open("memory:"), None):
+    for wrong in (mesh_storage.with_options(timeout=1), AsyncMeshStorage.open("memory:"), "memory:"):
         with pytest.raises(InvalidInputError, match="lazy=True"):
             function(wrong)
 
