@@ -78,8 +78,8 @@ class CallerObjects:
             self._open_entries().watch(entries.copy(), name)
         return entries
 
-    def note_entry_edit(self, entry: object) -> None:
-        self._open_entries().note_assignment(entry)
+    def record_entry_edit(self, entry: object) -> None:
+        self._open_entries().record_assignment(entry)
 
     def _open_entries(self) -> EntryEdits:
         if self.entries is None:
@@ -102,23 +102,23 @@ class CallerObjects:
             self.detached = DetachedObjects(self.scopes)
         self.detached.watch_arguments(states)
 
-    def note_constructed(self, states: Sequence[_State], *, are_inserted: bool) -> list[Snapshot]:
+    def restore_all_on_rollback(self, states: Sequence[_State], *, are_inserted: bool) -> list[Snapshot]:
         """Let a rollback restore constructed objects. Call this before they receive their keys and other values."""
         if self.detached is not None:
             for state in states:
                 self.detached.forget(state)
-        return self.scopes.note_constructed(states, are_inserted=are_inserted)
+        return self.scopes.restore_all_on_rollback(states, are_inserted=are_inserted)
 
-    def note_construction(self, state: _State) -> None:
+    def mark_constructed(self, state: _State) -> None:
         if self._constructed is None:
             self._constructed = WeakSet()
         self._constructed.add(state)
 
-    def note_edit(self, state: _State, column: str | None, value: Any) -> Snapshot | None:
+    def snapshot_before_edit(self, state: _State, column: str | None, value: Any) -> Snapshot | None:
         """Prepare to undo the edit of an outside object. Of the new objects, only a retry has to restore any."""
         if state.key is None and (self._is_in_work is None or state in (self._constructed or ())):
             return None
-        return self.scopes.note_edit(state, column, value)
+        return self.scopes.snapshot_before_edit(state, column, value)
 
     def check_edits(self) -> None:
         """Raise `InvalidInputError` if a commit would leave out an edit."""
@@ -127,12 +127,12 @@ class CallerObjects:
         if self.detached is not None:
             self.detached.check()
 
-    def settle(self) -> None:
+    def mark_committed(self) -> None:
         """Forget what a rollback would undo, because the work is stored."""
         if self._scopes is not None:
-            self._scopes.settle()
+            self._scopes.forget_all()
         if self.entries is not None:
-            self.entries.note_commit()
+            self.entries.count_commit()
 
     def undo(self, *, is_last: bool) -> list[Any]:
         """Restore the objects from outside after a rollback, and return them."""
@@ -141,7 +141,7 @@ class CallerObjects:
         restored = self._scopes.undo()
         if not is_last:
             if self.entries is not None:
-                self.entries.note_rollback()
+                self.entries.discard_in_place_changes()
             if self.detached is not None:
                 self.detached.accept_documents()
         elif self._is_in_work is not None:

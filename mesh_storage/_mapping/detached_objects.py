@@ -110,15 +110,15 @@ class DetachedObjects:
         for state in states:
             self._earlier_changes[state] = _fingerprint_changes(state)
 
-    def note_edit(self, state: _State, column: str | None, value: Any) -> Snapshot | None:
+    def record_edit(self, state: _State, column: str | None, value: Any) -> Snapshot | None:
         if not self._is_open:
             return None
         if (rejoin := self._rejoin.pop(state, None)) is not None:
             rejoin(state)
             if state not in self:
                 return None
-        snapshot = self._scopes.note_edit(state, column, value)
-        self._scopes.note_joining(state)  # A rollback discards the edit.
+        snapshot = self._scopes.snapshot_before_edit(state, column, value)
+        self._scopes.restore_on_rollback(state)  # A rollback discards the edit.
         if state not in self._edited:
             self._edited[state] = state.obj()
             self._scopes.on_rollback(partial(self._edited.pop, state, None))

@@ -28,9 +28,9 @@ def watch_edits(mapper: Mapper[Any]) -> None:
         return
     _watched.add(mapper)
     manager = mapper.class_manager
-    event.listen(mapper, "init", _note_construction, raw=True)
+    event.listen(mapper, "init", _report_construction, raw=True)
     if hasattr(mapper.class_, "model_copy"):
-        event.listen(mapper, "pickle", _note_copied_values, raw=True)
+        event.listen(mapper, "pickle", _attach_copied_values, raw=True)
     for name in manager.keys() & mapper.column_attrs.keys():
         listen_safely(manager[name], "set", partial(_before_assignment, name), raw=True)
         listen_safely(manager[name], "remove", _before_deletion, raw=True)
@@ -49,15 +49,17 @@ def _watch_relationship(attribute: Any, link: RelationshipProperty[Any]) -> None
     else:
         listen_safely(attribute, "set", _before_link, raw=True)
     if link.cascade.delete_orphan:
-        listen_safely(attribute, "remove" if link.uselist else "set", partial(_note_orphan, link), raw=True)
+        listen_safely(
+            attribute, "remove" if link.uselist else "set", partial(_forget_orphan_on_restore, link), raw=True
+        )
 
 
-def _note_construction(state: _State, *_: object) -> None:
+def _report_construction(state: _State, *_: object) -> None:
     if (objects := EDITING.get()) is not None and objects.is_attempt:
-        objects.note_construction(state)
+        objects.mark_constructed(state)
 
 
-def _note_copied_values(state: _State, copied_state: dict[str, Any]) -> None:
+def _attach_copied_values(state: _State, copied_state: dict[str, Any]) -> None:
     """Give a deep copy the values that it starts with, because `model_copy(update=...)` leaves no history."""
     info = copied_state.get("info", {})
     if state.key is not None and COPIED_VALUES not in info:
@@ -72,9 +74,9 @@ def _before_edit(state: _State, column: str | None = None, value: Any = None) ->
     check_not_shared(state)
     snapshot: Snapshot | None = None
     if (watcher := find_watcher(state)) is not None:
-        snapshot = watcher.note_edit(state, column, value)
+        snapshot = watcher.record_edit(state, column, value)
     if (objects := EDITING.get()) is not None:
-        snapshot = objects.note_edit(state, column, value) or snapshot
+        snapshot = objects.snapshot_before_edit(state, column, value) or snapshot
     return snapshot
 
 
@@ -84,7 +86,7 @@ def _before_assignment(name: str, state: _State, value: Any, *_: object) -> None
     # Constructors make most assignments. Their objects are neither stored nor watched, and only a retry restores them.
     if state.key is None and WAS_WATCHED not in state.__dict__.get("info", ()):
         if (objects := EDITING.get()) is not None and objects.is_attempt:
-            objects.note_edit(state, name, value)
+            objects.snapshot_before_edit(state, name, value)
     else:
         _before_edit(state, name, value)
 
@@ -115,7 +117,9 @@ def _check_related(related: Any) -> None:
         check_not_shared(state)
 
 
-def _note_orphan(link: RelationshipProperty[Any], state: _State, value: Any, previous: Any, *_: object) -> None:
+def _forget_orphan_on_restore(
+    link: RelationshipProperty[Any], state: _State, value: Any, previous: Any, *_: object
+) -> None:
     """Keep a flush from deleting a child whose removal was undone. It is an orphan before any snapshot is taken."""
     child: Any = getattr(value if link.uselist else previous, STATE, None)
 

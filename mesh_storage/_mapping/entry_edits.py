@@ -12,7 +12,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import originals_of
 from mesh_storage._mapping.mutation_tracking import fingerprint, restore_value
-from mesh_storage._mapping.snapshots import Scopes, is_undone, note_undone
+from mesh_storage._mapping.snapshots import Scopes, is_undone, mark_undone
 from mesh_storage.models import ConfigEntry, LogEntry, NodeState, RoutingEntry
 from mesh_storage.models.entries import check_stored, refuse_edit
 from mesh_storage.models.inspection import key_names
@@ -61,8 +61,8 @@ class EntryEdits:
         if self._size > self._sweep_threshold:
             self._sweep()
 
-    def note_assignment(self, entry: object) -> None:
-        self._scopes.note_joining(instance_state(entry))  # A rollback discards the edit.
+    def record_assignment(self, entry: object) -> None:
+        self._scopes.restore_on_rollback(instance_state(entry))  # A rollback discards the edit.
         if id(entry) not in self._assigned:
             self._assigned[id(entry)] = entry
             self._scopes.on_rollback(partial(self._assigned.pop, id(entry), None))
@@ -101,13 +101,13 @@ class EntryEdits:
         values = restore_value(result.form)
         return NO_VALUE if values is NO_VALUE else values[0]
 
-    def note_commit(self) -> None:
+    def count_commit(self) -> None:
         self._transactions += 1
 
-    def note_rollback(self) -> None:
+    def discard_in_place_changes(self) -> None:
         """Let the commit ignore the in-place changes, which the caller means to discard, and `update` refuse them."""
         results = self._take_all()
-        _note_undone(results)
+        _mark_changed_as_undone(results)
         self._transactions += 1
         for result in results:
             name = JSON_ATTRIBUTES[result.entries[0].__class__]
@@ -136,7 +136,7 @@ class EntryEdits:
         """Let the commit ignore the in-place changes of entries that a failed savepoint has read."""
         entries = (entry for reference in references if (entry := reference()) is not None)
         results = (self._find(entry.__class__, str(_get_key(entry))).get(id(entry)) for entry in entries)
-        _note_undone(filter(None, results))
+        _mark_changed_as_undone(filter(None, results))
 
     def _supersede(self, model: type, key: object, accepted: Collection[int]) -> None:
         """Record a write of a row, and accept the in-place changes of the entries with these `id()` values."""
@@ -199,11 +199,11 @@ def _has_changed(result: _Result) -> bool:
     return fingerprint(result.values) != result.form
 
 
-def _note_undone(results: Iterable[_Result]) -> None:
+def _mark_changed_as_undone(results: Iterable[_Result]) -> None:
     for result in filter(_has_changed, results):
         for changed in filter(_has_changed, _split(result)):
             (entry,) = changed.entries
-            note_undone(instance_state(entry), JSON_ATTRIBUTES[entry.__class__])
+            mark_undone(instance_state(entry), JSON_ATTRIBUTES[entry.__class__])
 
 
 def _weaken(result: _Result) -> _Result | list[tuple[ref[Any], Any]]:

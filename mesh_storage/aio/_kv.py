@@ -15,7 +15,7 @@ from mesh_storage._mapping import validation
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.pagination import Page, Position
-from mesh_storage._mapping.snapshots import check_not_undone, note_undone
+from mesh_storage._mapping.snapshots import check_not_undone, mark_undone
 from mesh_storage._mapping.table_sql import KeyValueStatements, values_by_key
 from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres.statement import Row, Statement
@@ -81,9 +81,9 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
             if transaction.objects.entries is not None:
                 transaction.objects.entries.accept_entry(entry)
         if entry not in (transaction.session or ()):
-            transaction.objects.scopes.note_joining(state)
+            transaction.objects.scopes.restore_on_rollback(state)
             if is_in_place:
-                transaction.objects.scopes.on_savepoint_rollback(partial(note_undone, state, name))
+                transaction.objects.scopes.on_savepoint_rollback(partial(mark_undone, state, name))
                 stored = attributes[name]  # The caller may hold this value, and change it again.
         for name, value in zip(statements.names, (key, stored, *row), strict=True):
             set_committed_value(entry, name, value)
@@ -125,13 +125,13 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
         parameters["value"], stored = statements.check_value(value)
         parameters["key"] = statements.check_key.one(key)
         if transaction.objects.entries is not None:
-            self._note_write((key,), statements.names[1:2])
+            self._accept_edits((key,), statements.names[1:2])
         rows = await transaction.fetch_all(statement, parameters)
         return transaction.objects.watch(statements.load.of_values((key, stored, *rows[0]))) if rows else None
 
     async def _put_many_by(self, statement: Statement, entries: Mapping[str, object], **parameters: object) -> list[M]:
         arrays, stored = self._arrays(entries)
-        self._note_write(entries, self._statements.names[1:2])
+        self._accept_edits(entries, self._statements.names[1:2])
         if not entries:
             return []
         rows = await self._transaction.fetch_all(statement, {**arrays, **parameters})
@@ -268,7 +268,7 @@ class AsyncExpiringRepository[M: Base](AsyncVersionedRepository[M]):
             return
         validation.integer("if_version", if_version, 1)
         parameters = {"key": self._statements.check_key.one(key), "expected_version": if_version}
-        self._note_write((key,))
+        self._accept_edits((key,))
         if not await self._transaction.execute(self._statements.delete_expected, parameters):
             raise await self._conflict(key, if_version)
 

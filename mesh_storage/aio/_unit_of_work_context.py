@@ -191,7 +191,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                     extra={"event": "uncommitted", "called_at": site},
                 )
         elif isinstance(error, DRIVER_ERRORS):  # These errors come from the caller's use of the session.
-            raise await transaction.note_failure(error) from error
+            raise await transaction.record_failure(error) from error
         # The block was interrupted by task cancellation or KeyboardInterrupt.
         elif error is not None and not isinstance(error, Exception):
             await shorten_cleanup(transaction)
@@ -216,7 +216,7 @@ def _discard_edits(transaction: AsyncTransaction) -> None:
     if transaction.session is not None:
         transaction.session.lifecycle.discard_edits()
     if transaction.objects.entries is not None:
-        transaction.objects.entries.note_rollback()
+        transaction.objects.entries.discard_in_place_changes()
 
 
 def _is_running(owner: object) -> bool:

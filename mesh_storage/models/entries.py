@@ -44,7 +44,7 @@ def note_assignment(name: str, state: InstanceState[Any], value: object, *_: obj
     """Report an assignment to the transaction that has returned the entry, and let a retry undo it."""
     check_not_shared(state)
     if (editing := EDITING.get()) is not None and state.key is not None and state.session_id is None:
-        editing.scopes.note_edit(state, name, value)
+        editing.scopes.snapshot_before_edit(state, name, value)
     note_flagged(state)
 
 
@@ -54,7 +54,7 @@ def note_flagged(state: InstanceState[Any], *_: object) -> None:
     reader: Any = getattr(entry, READER, None)
     objects: Any = reader() if callable(reader) else None
     if objects is not None:
-        objects.note_entry_edit(entry)
+        objects.record_entry_edit(entry)
 
 
 def check_stored(entry: object) -> None:

@@ -33,9 +33,9 @@ def reload_cascades(session: Session, outdated: OutdatedObjects, roots: set[_Sta
         stale = {
             state for state in level if state.persistent and (state in outdated.relationships or not only_outdated)
         }
-        outdated.renew_columns({state for state in stale & outdated.columns if _deletes_parent(state)})
-        _reload(session, outdated, [(state, link) for state in stale for link in _list_followed(state)])
-        outdated.note_relationships_read(stale)
+        outdated.refresh_columns({state for state in stale & outdated.columns if _deletes_parent(state)})
+        _reload_level(session, outdated, [(state, link) for state in stale for link in _list_affected_links(state)])
+        outdated.mark_relationships_current(stale)
         level = list_members(pair for pair in list_loaded(level) if pair[1].cascade.delete) - seen
         seen |= level
 
@@ -44,13 +44,13 @@ def _deletes_parent(state: _State) -> bool:
     return any(link.direction is MANYTOONE and link.cascade.delete for link in state.mapper.relationships)
 
 
-def _list_followed(state: _State) -> list[RelationshipProperty[Any]]:
+def _list_affected_links(state: _State) -> list[RelationshipProperty[Any]]:
     links = (link for link in list_loadable(state.mapper) if link.cascade.delete or link.direction is not MANYTOONE)
     return [link for link in links if not link.viewonly and link.key not in originals_of(state)]
 
 
-def _reload(session: Session, outdated: OutdatedObjects, followed: list[Loaded]) -> None:
-    filters = find_filters(followed)
+def _reload_level(session: Session, outdated: OutdatedObjects, affected: list[Loaded]) -> None:
+    filters = find_filters(affected)
     for (state, link), load_filter in [*filters.items()]:
         is_loaded = link.key in state.dict
         # With `passive_deletes`, the foreign key's action follows the current rows.
@@ -62,7 +62,7 @@ def _reload(session: Session, outdated: OutdatedObjects, followed: list[Loaded])
         elif link.lazy not in ("noload", None) or load_filter.members is None:
             filters[state, link] = WHOLE  # The filter of a read must not limit the deletion.
     former = {(state, link): list_related(state.dict, link) for state, link in filters}
-    outdated.reload(filters)
+    outdated.reload_relationships(filters)
     if events_of(session).do_orm_execute:
         _add_hidden_members(outdated, former)
     doubtful = [
@@ -70,7 +70,7 @@ def _reload(session: Session, outdated: OutdatedObjects, followed: list[Loaded])
         for pair in list_loaded({state for state, _ in filters})
         if pair in filters and is_contradicted(pair[0].dict, pair[1])
     ]
-    outdated.renew_columns(list_members(filters) & outdated.columns | list_members(doubtful))
+    outdated.refresh_columns(list_members(filters) & outdated.columns | list_members(doubtful))
     for state, link in doubtful:  # The database does not know of a move that is still pending.
         if link.uselist:
             set_committed_value(state.obj(), link.key, list_joined(state.dict, link))
@@ -95,7 +95,7 @@ def _add_hidden_members(outdated: OutdatedObjects, former: dict[Loaded, list[Any
         for pair, members in former.items()
         if pair[1].uselist
     }
-    gone = {*map(instance_state, outdated.renew_columns({member for group in hidden.values() for member in group}))}
+    gone = {*map(instance_state, outdated.refresh_columns({member for group in hidden.values() for member in group}))}
     for (state, link), members in hidden.items():
         if remaining := [member.obj() for member in members - gone if member.persistent]:
             set_committed_value(state.obj(), link.key, [*list_related(state.dict, link), *remaining])

@@ -73,7 +73,7 @@ def check_flush(session: Session, outdated: OutdatedObjects, changed: list[Any],
     _check_columns(session, rows, parent_keys, read_values)
 
     for state, values in read_values.items():
-        outdated.note_verified(state, values)
+        outdated.mark_verified(state, values)
     for state in outdated.columns.intersection(dirty):
         keep_assignments(state)
     reload_cascades(session, outdated, find_orphans(changed), only_outdated=True)
@@ -119,7 +119,7 @@ def check_assigned_versions(session: Session, outdated: OutdatedObjects, entitie
         if row is None or row[name] != expected:
             raise StaleDataError(f"a {state.class_.__name__} does not have the assigned version {expected}")
         set_committed_value(state.obj(), name, expected)
-        outdated.add([state])  # The object is older than the form, so its other columns may have changed too.
+        outdated.mark_outdated([state])  # The object is older than the form, so its other columns may have changed too.
 
 
 def lock_rows(session: Session, states: Iterable[_State]) -> Rows:

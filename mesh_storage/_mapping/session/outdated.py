@@ -31,8 +31,8 @@ from mesh_storage._mapping import mutation_tracking
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import Loaded, has_other_parent, list_all_loaded, list_loaded, list_members
 from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
+from mesh_storage._mapping.session.refreshing import list_unchanged_columns, load_columns
 from mesh_storage._mapping.session.relationship_reloads import reload_relationships
-from mesh_storage._mapping.session.reloading import list_unchanged_columns, reload_columns
 from mesh_storage._mapping.session.stale_versions import StaleVersions, get_version
 
 _State = InstanceState[Any]
@@ -47,7 +47,7 @@ class OutdatedObjects:
     object that this transaction has already read.
     """
 
-    is_renewing = False
+    is_refreshing = False
     """Whether a query is running whose objects will be renewed, so that the queries which it causes need not be."""
     is_flushing = False
     """Whether a flush is running, which has already read the histories of the relationships."""
@@ -78,7 +78,7 @@ class OutdatedObjects:
     def leave_savepoints(self) -> None:
         self.read_in_savepoint = None
 
-    def note_commit(self, mappers: Collection[Mapper[Any]]) -> None:
+    def mark_all_outdated(self, mappers: Collection[Mapper[Any]]) -> None:
         """Make all objects outdated, given their models. A loop may commit often, so most steps skip most objects."""
         states = list_states(self._session)
         self.columns = {*states}
@@ -94,92 +94,94 @@ class OutdatedObjects:
                 if not isinstance(value := state.dict.get(name), Hashable):
                     self.opaque[state, name] = value, mutation_tracking.fingerprint(value)
 
-    def note_rollback(self) -> None:
+    def forget_expired(self) -> None:
         """Forget what was read, because the rollback expires all objects of the session."""
         self.unverified = dict.fromkeys(_list_detached(self.unverified), _NO_NAMES)
 
-    def note_close(self) -> None:
+    def mark_all_unverified(self) -> None:
         """Make a later write compare the objects that closing the session is about to detach."""
         self.unverified.update(dict.fromkeys(map(instance_state, self._session.identity_map.values()), _NO_NAMES))
 
-    def add(self, states: Collection[_State], *, needs_check: bool = False) -> None:
+    def mark_outdated(self, states: Collection[_State], *, needs_check: bool = False) -> None:
         """Include objects from outside, which this transaction has not read."""
         self.columns.update(states)
         self.relationships.update(state for state, _ in list_loaded(states))
         if needs_check:
             self.unverified.update(dict.fromkeys(states, _NO_NAMES))
 
-    def note_read(self, states: Collection[_State]) -> None:
+    def mark_current(self, states: Collection[_State]) -> None:
         """Record that the columns without a pending change are current."""
         self.columns.difference_update(states)
         for state in filter(self.unverified.__contains__, states):
             if originals_of(state) or mutation_tracking.changed_since_read(state):
-                self.note_verified(state, list_unchanged_columns(state))
+                self.mark_verified(state, list_unchanged_columns(state))
             else:
                 del self.unverified[state]
         if self.read_in_savepoint is not None:
             self.read_in_savepoint.update(states)
 
-    def note_verified(self, state: _State, names: Iterable[str]) -> None:
+    def mark_verified(self, state: _State, names: Iterable[str]) -> None:
         if state in self.unverified:
             self.unverified[state] = self.unverified[state].union(names)
 
-    def note_flagged(self, state: _State, name: str) -> None:
+    def remember_flagged(self, state: _State, name: str) -> None:
         if state in self.unverified and (read := originals_of(state).get(name, state.dict[name])) is not NO_VALUE:
             self.flagged[state, name] = read
 
-    def note_relationships_read(self, states: Iterable[_State]) -> None:
+    def mark_relationships_current(self, states: Iterable[_State]) -> None:
         """Record that the loaded relationships are current. A reload skips one that has a pending change."""
         unchanged = (
             state for state in states if originals_of(state).keys().isdisjoint(state.mapper.relationships.keys())
         )
         self.relationships.difference_update([*unchanged])
 
-    def renew(self, states: set[_State], *, current: Collection[Loaded] = ()) -> None:
+    def refresh(self, states: set[_State], *, current: Collection[Loaded] = ()) -> None:
         """Read those of the objects again that are outdated, and likewise the children that they have loaded.
 
         It does not continue from a parent. A loop that reads a child and commits would reload all siblings each time.
         `current` are the relationships that a query has just loaded.
         """
         if self.is_flushing:
-            self.renew_columns(states & self.columns)
+            self.refresh_columns(states & self.columns)
             return
         seen = set(states)
         while states:
-            self.renew_columns(states & self.columns)
+            self.refresh_columns(states & self.columns)
             loaded = list_loaded(states & self.relationships)
-            self.reload(find_filters(pair for pair in loaded if pair not in current or _has_former_parent(pair)))
-            self.note_relationships_read(states & self.relationships)
+            self.reload_relationships(
+                find_filters(pair for pair in loaded if pair not in current or _has_former_parent(pair))
+            )
+            self.mark_relationships_current(states & self.relationships)
             loaded = list_loaded(states)
             states = list_members(pair for pair in loaded if pair[1].direction is ONETOMANY) - seen
             seen |= states
-            self.renew_columns((list_members(loaded) - states) & self.columns)
+            self.refresh_columns((list_members(loaded) - states) & self.columns)
 
     @contextmanager
-    def renewing(self) -> Generator[None]:
-        was_renewing, self.is_renewing = self.is_renewing, True
+    def refreshing(self) -> Generator[None]:
+        was_refreshing, self.is_refreshing = self.is_refreshing, True
         try:
             yield
         finally:
-            self.is_renewing = was_renewing
+            self.is_refreshing = was_refreshing
 
-    def renew_columns(self, states: set[_State]) -> list[Any]:
+    def refresh_columns(self, states: set[_State]) -> list[Any]:
         """Read the columns that have no pending change again. Return the objects whose rows are gone."""
         entities = [entity for state in states if state.persistent and (entity := state.obj()) is not None]
         if not entities:
             return []
-        with self.renewing(), self.comparing_versions(states):
-            gone = reload_columns(self._session, entities, list_unchanged_columns)
-        self.note_read(states - {*map(instance_state, gone)})
+        with self.refreshing(), self.comparing_versions(states):
+            gone = load_columns(self._session, entities, list_unchanged_columns)
+        self.mark_current(states - {*map(instance_state, gone)})
         return gone
 
-    def reload(self, filters: Mapping[Loaded, LoadFilter]) -> None:
+    def reload_relationships(self, filters: Mapping[Loaded, LoadFilter]) -> None:
         """Read relationships from the database."""
-        with self.renewing():
+        with self.refreshing():
             reload_relationships(self._session, filters)
-        self.note_loaded_in_savepoint(filters)
+        self.mark_read_in_savepoint(filters)
 
-    def note_loaded_in_savepoint(self, loaded: Iterable[Loaded]) -> None:
+    def mark_read_in_savepoint(self, loaded: Iterable[Loaded]) -> None:
         if self.read_in_savepoint is not None:
             self.read_in_savepoint.update(state for state, _ in loaded)
 
@@ -215,7 +217,7 @@ class OutdatedObjects:
             if version is not NO_VALUE and version != get_version(state):
                 stale.add(state, version, is_outdated=state in self.columns)
 
-    def renew_other_classes(self, versions: Mapping[_State, Any]) -> None:
+    def refresh_other_classes(self, versions: Mapping[_State, Any]) -> None:
         """Refresh the other objects for the rows that a flush has written, given the versions that it has compared.
 
         Without a discriminator, a subclass has its own identity keys.
@@ -230,7 +232,7 @@ class OutdatedObjects:
                     others.add(other_state)
         if others:
             with self.keeping_versions(stale):
-                self.renew_columns(others)
+                self.refresh_columns(others)
 
 
 def _list_detached(states: Iterable[_State]) -> list[_State]:
@@ -260,4 +262,4 @@ def _prepare_checks(mapper: Mapper[Any]) -> tuple[str, ...]:
 
 def _before_flag(name: str, state: _State, *_: object) -> None:
     if isinstance(outdated := getattr(state.session, "outdated", None), OutdatedObjects) and name in state.dict:
-        outdated.note_flagged(state, name)
+        outdated.remember_flagged(state, name)

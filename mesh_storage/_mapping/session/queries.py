@@ -86,7 +86,7 @@ class SessionQueries:
     def execute(self, executed: ORMExecuteState) -> Any:
         """Return the result of a statement, or None to let the Session execute it."""
         outdated = self._outdated
-        if outdated.is_renewing or executed.is_column_load:
+        if outdated.is_refreshing or executed.is_column_load:
             return None
         if executed.is_update or executed.is_delete:
             self._prepare_bulk_write(executed)
@@ -99,7 +99,7 @@ class SessionQueries:
         if is_streamed(executed):
             self._prepare_stream(filters)
             return None
-        return self._follow(executed, filters)
+        return self._execute_and_refresh(executed, filters)
 
     def _list_execution_options(self, executed: ORMExecuteState) -> dict[str, Any]:
         """Return the options by which a listener may choose its filter, such as `include_deleted`."""
@@ -114,7 +114,7 @@ class SessionQueries:
         mapper = executed.bind_mapper
         if mapper is not None and strategy is not False and (executed.is_update or strategy != "fetch"):
             with self._outdated.keeping_versions():
-                self._outdated.renew_columns(
+                self._outdated.refresh_columns(
                     {state for state in self._outdated.columns if state.mapper.common_parent(mapper)}
                 )
 
@@ -126,14 +126,14 @@ class SessionQueries:
                 if filters.may_load(link) and state.persistent and not state.modified:
                     self._session.expire(state.obj(), [link.key])
                     record_filter((state, link), filters.choose(link))
-        outdated.renew(outdated.columns | outdated.relationships)
+        outdated.refresh(outdated.columns | outdated.relationships)
 
-    def _follow(self, executed: ORMExecuteState, filters: QueryFilters) -> Any:
+    def _execute_and_refresh(self, executed: ORMExecuteState, filters: QueryFilters) -> Any:
         """Let a query load the outdated relationships itself, as after an expiry, and then renew the rest."""
         outdated = self._outdated
         seen = _SeenObjects(outdated, filters, any(map(loads_expression, options_of(executed.statement))))
         try:
-            with outdated.renewing(), watching_lookups(self._session, seen.add):
+            with outdated.refreshing(), watching_lookups(self._session, seen.add):
                 result = executed.invoke_statement()
                 values = peek_objects(result)
             loaded = seen.list_loaded_by_query()
@@ -149,11 +149,13 @@ class SessionQueries:
                 record_filter(pair, filters.choose(pair[1]))
         if outdated.columns or outdated.relationships:
             parents = {state for state, _ in loaded}
-            outdated.note_loaded_in_savepoint(loaded)
-            outdated.add(parents & outdated.columns)  # A parent may have been loaded by an outdated foreign key.
+            outdated.mark_read_in_savepoint(loaded)
+            outdated.mark_outdated(
+                parents & outdated.columns
+            )  # A parent may have been loaded by an outdated foreign key.
             returned = {instance_state(value) for value in values if STATE in getattr(value, "__dict__", ())}
-            outdated.renew(returned | parents, current=loaded)
-            outdated.renew_columns(outdated.columns.intersection(seen.known) - returned - parents)
+            outdated.refresh(returned | parents, current=loaded)
+            outdated.refresh_columns(outdated.columns.intersection(seen.known) - returned - parents)
         return result
 
     def request(self, requested: Collection[Loaded], load: Iterable[Any] = ()) -> RequestedLoad:
@@ -236,26 +238,26 @@ class RequestedLoad:
         """Surround the query. Call `resolve_doubts` afterwards, if there are any."""
         unloaded = UnloadedRelationships(self._filters)
         try:
-            with self._outdated.renewing():
+            with self._outdated.refreshing():
                 yield
             for state, link in self._former_filters.keys() & unloaded.list_different():
                 self.doubts[state, link] = identify_members(state.dict, link)
                 del state.dict[link.key]
         finally:
             unloaded.restore()
-        self._outdated.note_loaded_in_savepoint(self._filters)
+        self._outdated.mark_read_in_savepoint(self._filters)
         for pair in self._filters.keys() - self.doubts.keys():
             record_filter(pair, self._filters[pair])
 
     def load_remaining(self) -> None:
         """Load what the query has not reached, because it does not follow a lazy step such as `defaultload`."""
-        self._outdated.reload(
+        self._outdated.reload_relationships(
             {pair: chosen for pair, chosen in self._filters.items() if pair[1].key not in pair[0].dict}
         )
 
     def resolve_doubts(self) -> None:
         """Raise `InvalidInputError` if the members differ because of the filters, and not because rows have changed."""
-        self._outdated.reload({pair: self._former_filters[pair] for pair in self.doubts})
+        self._outdated.reload_relationships({pair: self._former_filters[pair] for pair in self.doubts})
         for (state, link), members in self.doubts.items():
             if identify_members(state.dict, link) != members:
                 field = f"{state.class_.__name__}.{link.key}"

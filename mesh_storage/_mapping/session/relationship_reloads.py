@@ -83,11 +83,11 @@ def _load(session: Session, link: RelationshipProperty[Any], parents: list[_Stat
     query = query.options(loader, *load_filter.options).execution_options(**load_filter.execution_options)
     new_keys: set[Any] = set()
 
-    def note_new(key: Any, found: Any) -> None:
+    def collect_new(key: Any, found: Any) -> None:
         if found is None:
             new_keys.add(key)
 
-    with session.no_autoflush, watching_lookups(session, note_new):
+    with session.no_autoflush, watching_lookups(session, collect_new):
         rows = fetch_unique(session.execute(query))
     sort_collections(list_entities(rows), [link])
     for parent in parents:  # The filters of the first query also apply to the relationships of a new child.

@@ -62,13 +62,13 @@ class StoredValues:
         self.is_used = self._has_flushed = False
         self._committed = {}
 
-    def note_committed_versions(self, states: Collection[_State], mappers: Iterable[Mapper[Any]]) -> None:
+    def remember_committed_versions(self, states: Collection[_State], mappers: Iterable[Mapper[Any]]) -> None:
         for mapper, group in group_by_mapper(states, filter(_name_counter, mappers)):
             name = _name_counter(mapper) or ""
             self._committed.update((state, state.dict.get(name)) for state in group)
             self.is_used = True
 
-    def note_written(self, entities: Iterable[Any]) -> None:
+    def remember_before_write(self, entities: Iterable[Any]) -> None:
         """Remember the stored values of objects that are about to be written or refreshed."""
         self.is_used = self._has_flushed = True
         for state in map(instance_state, entities):
@@ -78,19 +78,19 @@ class StoredValues:
             if (earlier := self._before_write.setdefault(state, stored)) is not stored:
                 self._before_write[state] = stored | earlier
 
-    def note_former(self, rows: Mapping[_State, dict[str, Any]]) -> None:
+    def remember_former_rows(self, rows: Mapping[_State, dict[str, Any]]) -> None:
         """Remember the rows of objects that have joined the session after a write."""
         self.is_used = self._has_flushed = True
         self._before_write.update(rows)
 
-    def note_deleted(self, state: _State) -> None:
+    def mark_deleted(self, state: _State) -> None:
         self.is_used = self._has_flushed = True
         self.added_or_deleted.add(state)
 
     def is_written(self, entity: Any) -> bool:
         return instance_state(entity) in self._before_write
 
-    def save(self, entities: Collection[Any], *, is_final: bool = True) -> None:
+    def save_before_rollback(self, entities: Collection[Any], *, is_final: bool = True) -> None:
         """Keep the values that objects had when they were read, before a rollback expires them.
 
         After a flush, the former contents of a relationship are no longer known, so it stays unloaded.
@@ -125,7 +125,7 @@ class StoredValues:
                 set_committed_value(entity, name, values[name])
         self._before_rollback.clear()
 
-    def note_version(self, state: _State, *, is_committed: bool) -> None:
+    def confirm_version(self, state: _State, *, is_committed: bool) -> None:
         if (name := _name_counter(state.manager.mapper)) and (is_committed or state not in self._confirmed):
             self._confirmed[state] = state.dict.get(name) if is_committed else self._committed.get(state)
 

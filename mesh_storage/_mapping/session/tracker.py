@@ -30,7 +30,7 @@ from mesh_storage._mapping.column_codecs import stored_type
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.mutation_tracking import differs, get_documents, is_mutable_type, is_own, record_documents
 from mesh_storage._mapping.session.document_scan import DocumentScan
-from mesh_storage._mapping.session.reloading import list_current_columns, note_refresh, reload_columns
+from mesh_storage._mapping.session.refreshing import list_current_columns, load_columns, track_refreshed
 from mesh_storage._mapping.session.shared_values import SharedValues
 from mesh_storage._mapping.session.statement_scope import (
     ListDerivedColumns,
@@ -89,7 +89,7 @@ class SessionTracker:
         """
         self._reporting: set[_State] = set()
         """Those of the objects whose values all report their changes to SQLAlchemy."""
-        self._notes_until_sweep = _MIN_SWEEP_THRESHOLD
+        self._tracks_until_sweep = _MIN_SWEEP_THRESHOLD
         self._commits_until_sweep = 0
         self._scans = defaultdict[frozenset[type] | None, DocumentScan](DocumentScan)
         """The scan for the objects of some classes, and under None, for all objects."""
@@ -99,14 +99,14 @@ class SessionTracker:
         self._has_inexact_keys = False
         """Whether a query may build a second object for the row of a tracked one, because its key has another form."""
 
-    def note(self, entity: object, reloaded: Collection[str] | None = None) -> None:
-        """Record an object's current JSON values, or only the `reloaded` ones, which must match the stored values."""
+    def track(self, entity: object, refreshed: Collection[str] | None = None) -> None:
+        """Record an object's current JSON values, or only the `refreshed` ones, which must match the stored values."""
         state = instance_state(entity)
         if (names := self._names.get(state.class_)) is None:
             names = self._add_model(state.mapper)
         if not names:
             return
-        documents = record_documents(state, names if reloaded is None else filter(reloaded.__contains__, names))
+        documents = record_documents(state, names if refreshed is None else filter(refreshed.__contains__, names))
         if not documents:
             return
         if self._reporting or MUTABLE_MODULE in sys.modules:
@@ -115,12 +115,12 @@ class SessionTracker:
         self.has_documents = True
         self._kept[state] = entity
         self._sharing.unexplored.add(state)
-        self._notes_until_sweep -= 1
-        if self._notes_until_sweep < 0:
+        self._tracks_until_sweep -= 1
+        if self._tracks_until_sweep < 0:
             self.sweep(collects=len(self._kept) > _COLLECTION_THRESHOLD)
 
-    def note_built(self, mapper: Mapper[Any], states: Collection[_State]) -> None:
-        """Like `note`, for many objects whose values a precompiled statement has recorded."""
+    def track_built(self, mapper: Mapper[Any], states: Collection[_State]) -> None:
+        """Like `track`, for many objects whose values a precompiled statement has recorded."""
         if mapper.class_ not in self._names:
             self._add_model(mapper)
         if mapper in self.plain_mappers:
@@ -129,52 +129,52 @@ class SessionTracker:
         self.has_documents |= bool(tracked)
         self._kept.update(zip(tracked, _get_objects(tracked), strict=True))
         self._sharing.unexplored.update(tracked)
-        self._notes_until_sweep -= len(tracked)
-        if self._notes_until_sweep < 0:
+        self._tracks_until_sweep -= len(tracked)
+        if self._tracks_until_sweep < 0:
             self._sweep_older(len(tracked))
 
     def _sweep_older(self, added: int) -> None:
         if len(self._kept) > added:
             self.sweep(collects=len(self._kept) - added > _COLLECTION_THRESHOLD)
         else:  # The caller is about to receive all of these objects, so none could be released.
-            self._notes_until_sweep = added
+            self._tracks_until_sweep = added
 
     def has_new_values(self, entity: object) -> bool:
         """Return whether the flush that is ending may have written a JSON value, an array or labels."""
         state = instance_state(entity)
         originals = originals_of(state)
-        names = _follow_mutable_attributes(state.manager.mapper)
+        names = _watch_mutable_attributes(state.manager.mapper)
         return LABELS in state.dict or any(name in originals or not is_own(state, name) for name in names)
 
-    def note_keys(self, model: ModelInfo[Any], states: Iterable[_State]) -> None:
+    def detect_inexact_keys(self, model: ModelInfo[Any], states: Iterable[_State]) -> None:
         """Record the keys that the caller has given objects, which the server may return in another form."""
         if model.documents and not model.has_plain_key and not self._has_inexact_keys:
             self._has_inexact_keys = any(model.may_differ_from_stored(state.key) for state in states)
 
     def _add_model(self, mapper: Mapper[Any]) -> tuple[str, ...]:
         self.mappers.add(mapper)
-        names = self._names[mapper.class_] = _follow_mutable_attributes(mapper)
+        names = self._names[mapper.class_] = _watch_mutable_attributes(mapper)
         if not names:
             self.plain_mappers.add(mapper)
         return names
 
-    def note_attached(self, entity: object) -> None:
+    def track_attached(self, entity: object) -> None:
         """Record an object from outside. The values that it has changed keep the fingerprints of their last read."""
         state = instance_state(entity)
-        self.note_keys(model_of(state.class_), [state])
-        self.note(entity, state.dict.keys() - originals_of(state).keys())
+        self.detect_inexact_keys(model_of(state.class_), [state])
+        self.track(entity, state.dict.keys() - originals_of(state).keys())
 
-    def note_written(self, entity: object) -> None:
+    def track_written(self, entity: object) -> None:
         """Record an object that a flush has written, and untie its values from those that the caller may reuse."""
         state = instance_state(entity)
         copy_assigned_labels(entity)
         if state.manager.mapper in self.plain_mappers:
             return
-        for name in _follow_mutable_attributes(state.manager.mapper):
+        for name in _watch_mutable_attributes(state.manager.mapper):
             if state.dict.get(name) is not None:
                 self._sharing.untie(state, name)
-        self.note_keys(model_of(state.class_), [state])
-        self.note(entity)
+        self.detect_inexact_keys(model_of(state.class_), [state])
+        self.track(entity)
 
     def sweep(self, *, collects: bool = False) -> list[tuple[object, str]]:
         """Return all in-place changes, and release unchanged objects that are no longer referenced elsewhere."""
@@ -191,9 +191,9 @@ class SessionTracker:
         self._commits_until_sweep = _COMMITS_PER_SWEEP
         if len(self._kept) < len(states):
             self._scans.clear()  # They refer to the values of the released objects.
-        if self._notes_until_sweep < 0 or len(self._kept) < len(states):
+        if self._tracks_until_sweep < 0 or len(self._kept) < len(states):
             self._sharing.keep_only(self._kept.keys())
-            self._notes_until_sweep = max(_MIN_SWEEP_THRESHOLD - len(self._kept), len(self._kept))
+            self._tracks_until_sweep = max(_MIN_SWEEP_THRESHOLD - len(self._kept), len(self._kept))
         return changed
 
     def find_all_changes(self, *, is_last: bool) -> list[tuple[object, str]]:
@@ -249,7 +249,7 @@ class SessionTracker:
         if len(self._reporting) == len(self._kept):
             return []
         if (identities := list_identities(parameters)) is not None:
-            return [*self.changed_in_place(self._with_identities(statement, identities))]
+            return [*self.changed_in_place(self._find_by_identities(statement, identities))]
         mappers = [mapper for mapper in self._list_mappers(statement) if mapper not in self.plain_mappers]
         if not mappers:
             return []
@@ -334,7 +334,7 @@ class SessionTracker:
         affected = self._list_affected_columns(self.mappers - self.plain_mappers, list_derived)
         return self.find_silent_changes() if may_read(query, affected) else []
 
-    def written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
+    def list_written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
         """Return the session's objects whose rows a repository statement may have written.
 
         `rows` is the result of the statement.
@@ -342,25 +342,25 @@ class SessionTracker:
         if not self._session.identity_map:
             return []
         if statement.returned_identities is None:
-            return self.concerned(statement, parameters)
-        return self._with_identities(statement, statement.returned_identities(rows))
+            return self.list_concerned(statement, parameters)
+        return self._find_by_identities(statement, statement.returned_identities(rows))
 
-    def concerned(self, statement: Statement, parameters: Parameters) -> list[Any]:
+    def list_concerned(self, statement: Statement, parameters: Parameters) -> list[Any]:
         """Return the objects whose rows a repository statement may read or write."""
         identities = list_identities(parameters)
         if identities is not None:
-            return self._with_identities(statement, identities)
+            return self._find_by_identities(statement, identities)
         classes = self._identity_classes(statement)
         may_write = statement.may_write
         stored = self._session.identity_map.keys() if classes else ()
         keys = (key for model, key, _ in stored if model in classes and (not may_write or may_write(parameters, key)))
-        return self._with_identities(statement, list(keys))
+        return self._find_by_identities(statement, list(keys))
 
     def has_loaded(self, mapper: Mapper[Any]) -> bool:
         """Return whether the session may have an object of this model, or of its base classes or subclasses."""
         return any(map(mapper.common_parent, self.mappers))
 
-    def _with_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
+    def _find_by_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
         classes = self._identity_classes(statement) if identities else ()
         stored: Any = self._session.identity_map
         entities = (stored.get((model, identity, None)) for model in classes for identity in identities)
@@ -373,9 +373,9 @@ class SessionTracker:
     def _list_mappers(self, statement: Statement) -> list[Mapper[Any]]:
         return [mapper for mapper in self.mappers if not statement.tables.isdisjoint(list_table_names(mapper))]
 
-    def read_again(self, entities: Collection[Any]) -> None:
+    def refresh_or_expunge(self, entities: Collection[Any]) -> None:
         """Reload the objects' columns, and expunge objects whose rows have been deleted."""
-        for deleted in reload_columns(self._session, entities, list_current_columns):
+        for deleted in load_columns(self._session, entities, list_current_columns):
             expunge_alone(self._session, deleted)
 
 
@@ -399,7 +399,7 @@ def _reports_changes(value: Any) -> bool:
 
 
 @cache
-def _follow_mutable_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
+def _watch_mutable_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
     """Return the attributes that can be changed in place, and listen for their reloading, which replaces the values."""
     names = tuple(
         attribute.key
@@ -409,7 +409,7 @@ def _follow_mutable_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
         and not is_labels(column)
     )
     if names:
-        event.listen(mapper, "refresh", note_refresh, raw=True)
+        event.listen(mapper, "refresh", track_refreshed, raw=True)
     return names
 
 

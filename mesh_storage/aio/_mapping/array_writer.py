@@ -129,7 +129,7 @@ class AsyncArrayWriter[M]:
             record_omitted(instance_state(copied), preparer_of(self._model).list_omitted(entity))
             objects.watch_detached(instance_state(entity), ARGUMENT, is_written=True)
             if number not in found:
-                objects.scopes.note_joining(instance_state(copied), is_inserted=True)
+                objects.scopes.restore_on_rollback(instance_state(copied), is_inserted=True)
         with session.outdated.keeping_versions(stale):
             joined = session.session_rows.join_loaded(self._model, copies, is_refresh=True)
         # Otherwise, a rollback would revive an inserted object that the block has deleted again.
@@ -158,7 +158,7 @@ class AsyncArrayWriter[M]:
     def _fill(self, entities: list[M], rows: list[Row], found: Container[int] = ()) -> None:
         if self._transaction.checkout.needs_begin:  # Otherwise, the write has committed.
             for number, state in enumerate(map(instance_state, entities)):
-                self._transaction.objects.scopes.note_joining(state, is_inserted=number not in found)
+                self._transaction.objects.scopes.restore_on_rollback(state, is_inserted=number not in found)
         arrays.fill(self._model, entities, rows)
 
     def _has_session(self) -> bool:

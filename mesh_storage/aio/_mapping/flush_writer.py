@@ -23,7 +23,7 @@ from mesh_storage._mapping.session.matching import (
     match_rows,
     skip_stored_links,
 )
-from mesh_storage._mapping.session.reloading import list_unchanged_columns, reload_columns
+from mesh_storage._mapping.session.refreshing import list_unchanged_columns, load_columns
 from mesh_storage._mapping.session.writing import find_differences
 from mesh_storage._mapping.write_values import Names, preparer_of, record_omitted
 from mesh_storage.aio._mapping.statements import AsyncSessionCalls, naming_field
@@ -156,7 +156,7 @@ class AsyncFlushWriter[M]:
             _flag_untracked_documents(entity, row)
             for name in row.keys() - state.dict.keys() - originals_of(state).keys():
                 set_committed_value(entity, name, row[name])
-            self._renew_known(session, [entity])
+            self._refresh_known(session, [entity])
         # Another client's change is no conflict without a version, or if the caller has assigned the current one.
         differing: dict[str, Any] = {}
         if columns.version is None or has_assigned_version:
@@ -168,7 +168,7 @@ class AsyncFlushWriter[M]:
         is_outdated = not differing.keys() <= originals_of(state).keys()
         stored: M = session.write([entity])[0]
         if is_outdated:
-            session.outdated.renew_columns({instance_state(stored)})
+            session.outdated.refresh_columns({instance_state(stored)})
         return stored
 
     async def _put_objects(self, entities: list[M], by: Names, *, nulls_count: bool) -> list[M]:
@@ -195,9 +195,9 @@ class AsyncFlushWriter[M]:
             session.add_all(own)  # This cancels a pending deletion.
             unchanged = [entity for entity in own if not instance_state(entity).modified]
             session.write(own)
-            for entity in reload_columns(session, unchanged, lambda _: ()):
+            for entity in load_columns(session, unchanged, lambda _: ()):
                 expunge_alone(session, entity)
-            session.outdated.renew_columns(session.outdated.columns.intersection(map(instance_state, own)))
+            session.outdated.refresh_columns(session.outdated.columns.intersection(map(instance_state, own)))
 
         self._reject_new_keys(own)
         with self._undoing_rejection(own):
@@ -271,7 +271,7 @@ class AsyncFlushWriter[M]:
             values = find_changed_values(entity, row)
             preparer_of(model_of(entity.__class__)).check_for_session(entity, values)
             writing.take_over(entity, row, values)
-        self._renew_known(session, entities)
+        self._refresh_known(session, entities)
         with session.no_autoflush:
             skip_stored_links(session, entities)
             for state in constructed:
@@ -282,18 +282,18 @@ class AsyncFlushWriter[M]:
             for own, collections in zip(joined, assigned, strict=True)
             for link, members in collections
         }:
-            session.outdated.reload(dict.fromkeys(wanted, WHOLE))
+            session.outdated.reload_relationships(dict.fromkeys(wanted, WHOLE))
             for pair in wanted:
                 record_filter(pair, WHOLE)
             writing.remove_other_members(wanted)
             session.flusher.flush_with(())
         return joined
 
-    def _renew_known(self, session: AsyncJoinedSession, entities: list[M]) -> None:
+    def _refresh_known(self, session: AsyncJoinedSession, entities: list[M]) -> None:
         """Refresh the session's own objects for the rows of these, because they will receive the changes."""
         if known := [entity for entity in map(session.session_rows.get_known, entities) if entity is not None]:
             session.flusher.flush_with(known)
-            session.outdated.renew_columns({*map(instance_state, known)})
+            session.outdated.refresh_columns({*map(instance_state, known)})
 
     @contextmanager
     def _undoing_rejection(self, entities: Sequence[Any]) -> Generator[None]:

@@ -74,7 +74,7 @@ class AsyncRowWriter[M]:
         if not self._admit(entities, states, rows) or (writes := self._bind_inserts(rows)) is None:
             return None
         omitted = self._preparer.list_all_omitted(states, rows)
-        self._transaction.objects.note_constructed(states, are_inserted=True)
+        self._transaction.objects.restore_all_on_rollback(states, are_inserted=True)
         try:
             await self._execute(writes, rows)
         except MeshStorageError:  # As in a flush, a retry keeps the default keys of the statements that succeeded.
@@ -175,7 +175,7 @@ class AsyncRowWriter[M]:
                 await self._send_writes([deletion])
             await self._check([deletion])
         if held is not None:
-            session_of(transaction).session_rows.note_deleted(model, held, rows)
+            session_of(transaction).session_rows.mark_deleted(model, held, rows)
         return True
 
     def _admit(self, entities: list[M], states: list[_State], rows: list[Values]) -> bool:
@@ -229,7 +229,7 @@ class AsyncRowWriter[M]:
         """Execute statements. If the server rejects a value of the rows, the error names its attribute."""
         if (error := await send_batches(self._transaction, batches)) is not None:
             with naming_field(self._transaction, self._model, rows):
-                raise await self._transaction.note_failure(error, self._model.write_footprint) from error
+                raise await self._transaction.record_failure(error, self._model.write_footprint) from error
 
     async def _send_writes(self, batches: Sequence[Batch], rows: Sequence[Values] = ()) -> None:
         try:
@@ -333,8 +333,8 @@ class AsyncRowWriter[M]:
         model = self._model
         objects = self._transaction.objects
         if not objects.is_callers:
-            objects.note_constructed([states[number] for number in put.new], are_inserted=True)
-        snapshots = objects.note_constructed(states, are_inserted=False)
+            objects.restore_all_on_rollback([states[number] for number in put.new], are_inserted=True)
+        snapshots = objects.restore_all_on_rollback(states, are_inserted=False)
         rows = [*map(instance_dict, entities)]
         for row, result in zip(rows, put.results, strict=True):
             row.update(result)
@@ -354,10 +354,10 @@ class AsyncRowWriter[M]:
         for copied, names in zip(copied_states, put.omitted, strict=True):
             record_omitted(copied, names)
         objects.watch_arguments(states)
-        objects.scopes.note_inserted_copies((copied_states[number], snapshots[number]) for number in put.new)
+        objects.scopes.make_new_on_rollback((copied_states[number], snapshots[number]) for number in put.new)
         session_rows = session_of(self._transaction).session_rows
         session_rows.adopt(model, copies, inserted=[copied_states[number] for number in put.new])
-        session_rows.note_replaced({copied_states[number]: row for number, row in put.stored.items()})
+        session_rows.remember_replaced({copied_states[number]: row for number, row in put.stored.items()})
         return copies
 
     def _holds_any(self, rows: Collection[Values]) -> bool:

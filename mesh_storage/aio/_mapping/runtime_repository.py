@@ -87,7 +87,7 @@ class AsyncRepository[M: Base]:
         row = await self._transaction.fetch_one(statement, parameters)
         return None if row is None else self._transaction.objects.watch(self._statements.load.one(row))
 
-    def _note_write(self, keys: Iterable[object], names: Collection[str] | None = None) -> None:
+    def _accept_edits(self, keys: Iterable[object], names: Collection[str] | None = None) -> None:
         """Accept the edits of these attributes, by default all, because the caller has decided their values."""
         if (entries := self._transaction.objects.entries) is not None:
             entries.accept_keys(self._statements.model, keys, names)
@@ -154,7 +154,7 @@ class AsyncKeyedRepository[M: Base](AsyncRepository[M]):
         Raises:
             NotFoundError: No entry has this key.
         """
-        self._note_write((key,))
+        self._accept_edits((key,))
         if not await self._transaction.execute(self._statements.delete, {"key": self._statements.check_key.one(key)}):
             raise NotFoundError(self._statements.name, key)
 

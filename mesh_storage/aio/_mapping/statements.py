@@ -55,7 +55,7 @@ async def _call_translated[T](transaction: AsyncTransaction, footprint: Statemen
         return await call_sqlalchemy(call)
     except (sqlalchemy.exc.StatementError, psycopg.Error) as error:
         cause = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) and error.orig else error
-        raise await transaction.note_failure(cause, footprint) from cause
+        raise await transaction.record_failure(cause, footprint) from cause
     except Exception as error:
         has_written = transaction.connection.session_writes != writes_before
         translated = translate_error(transaction, footprint, error, has_written=has_written)
@@ -63,7 +63,7 @@ async def _call_translated[T](transaction: AsyncTransaction, footprint: Statemen
             raise
         raise translated from error
     except BaseException as interrupt:
-        await transaction.note_failure(interrupt)
+        await transaction.record_failure(interrupt)
         raise
 
 
@@ -185,8 +185,8 @@ class AsyncSessionCalls[M]:
             if cascade:
                 reload_cascades(session, session.outdated, {instance_state(entity)}, only_outdated=False)
                 children = list_cascade({instance_state(entity)}) - {instance_state(entity)}
-                session.outdated.renew_columns({*filter(name_version, children)})  # Only the given version counts.
-            session.outdated.note_relationships_read([instance_state(entity)])
+                session.outdated.refresh_columns({*filter(name_version, children)})  # Only the given version counts.
+            session.outdated.mark_relationships_current([instance_state(entity)])
             with session.json_tracker.flushing_only(()):
                 bulk.delete_objects(session, [entity], cascade=cascade)
             return True
@@ -222,7 +222,7 @@ class AsyncSessionCalls[M]:
                 count = bulk.update_many(session, model, criteria, values, written)
                 if written and not model.has_plain_key:
                     written.update(filter(model.may_differ_from_stored, session.identity_map.keys()))
-                session.session_rows.read_keys_again(written or (), stale)
+                session.session_rows.refresh_written_keys(written or (), stale)
             return count
 
         with naming_field(self._transaction, model, [assigned]):
@@ -371,7 +371,7 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
         if request.doubts:
             await _call_translated(self._transaction, footprint, request.resolve_doubts)
         if not outdated.relationships.isdisjoint(states | list_members(requested)):
-            await _call_translated(self._transaction, footprint, lambda: outdated.renew(states, current={*requested}))
+            await _call_translated(self._transaction, footprint, lambda: outdated.refresh(states, current={*requested}))
         return entities
 
 

@@ -61,7 +61,7 @@ async def commit(transaction: AsyncTransaction) -> None:
         return
     status = transaction.checkout.connection.pgconn.transaction_status
     if transaction.failure is not None or status == ABORTED:
-        await _reject(transaction)
+        await _roll_back_and_raise(transaction)
     options = transaction.checkout.options
     has_autocommitted = is_plain and status == IDLE and options.autocommit
     if has_autocommitted and not (options.fence or transaction.notifications.changes_versions):
@@ -75,18 +75,18 @@ async def _commit_unconnected(transaction: AsyncTransaction) -> bool:
     options = transaction.options
     transaction.check_open(is_exclusive=True)
     if transaction.failure is not None:
-        await _reject(transaction)
+        await _roll_back_and_raise(transaction)
     if options.fence or options.position:
         await transaction.connect()
         return False
     options.after(now() - transaction.block_began_at)  # This raises if the timeout has expired.
-    transaction.objects.settle()
+    transaction.objects.mark_committed()
     if transaction.session is not None:
         await call_sqlalchemy(transaction.session.lifecycle.follow_commit, transaction.commits.is_last)
     return True
 
 
-async def _reject(transaction: AsyncTransaction) -> NoReturn:
+async def _roll_back_and_raise(transaction: AsyncTransaction) -> NoReturn:
     """Roll back a transaction that has failed, and raise."""
     connection = transaction.connection
     failure = transaction.failure or connection.aborted_by or MeshStorageError("a statement of the session failed")
@@ -128,11 +128,15 @@ async def _commit_on_server(transaction: AsyncTransaction, status: int) -> bool:
             transaction.clear_failure()  # The error would say "no", and the caller would repeat the stored work.
             return False
         _record_outcome(transaction, error, had_begun=status != IDLE)
-        if token is None or not isinstance(error, MeshStorageError) or not await _settle(transaction, token):
+        if (
+            token is None
+            or not isinstance(error, MeshStorageError)
+            or not await _resolve_unknown_outcome(transaction, token)
+        ):
             raise
     finally:
         if may_have_written and not commits.is_last and not options.read_only:
-            _record_part(transaction)
+            _record_commit_in_block(transaction)
         if transaction.notifications.changes_versions:  # Even after an error, the commit may have succeeded.
             transaction.notifications.invalidate_caches()
     return True
@@ -220,7 +224,7 @@ def _record_outcome(transaction: AsyncTransaction, error: BaseException, *, had_
         raise failure from error
 
 
-def _record_part(transaction: AsyncTransaction) -> None:
+def _record_commit_in_block(transaction: AsyncTransaction) -> None:
     """Record a commit inside the block that may have stored rows, which a retry of the block would store again."""
     if transaction.failure is None:
         transaction.commits.advance(STORED)
@@ -228,14 +232,14 @@ def _record_part(transaction: AsyncTransaction) -> None:
         transaction.commits.advance(IN_DOUBT)
 
 
-async def _settle(transaction: AsyncTransaction, token: CommitToken) -> bool:
+async def _resolve_unknown_outcome(transaction: AsyncTransaction, token: CommitToken) -> bool:
     """Replace an unknown outcome with the server's answer, and return whether the commit has succeeded."""
     failure = transaction.failure
     retry = transaction.commits.retry
     if failure is None or failure.committed != "unknown" or retry is None:
         return False
     await transaction.checkout.discard_as_lost()
-    transaction.pool.note_loss()
+    transaction.pool.retire_connections()
     try:
         is_stored = await _ask_about(token, transaction.pool, retry, transaction.options.durability)
     except MeshStorageError as error:
@@ -279,7 +283,7 @@ async def _finish(transaction: AsyncTransaction, *, is_in_time: bool) -> None:
         transaction.notifications.forget_writes(has_session=transaction.session is not None)
     if channels := transaction.notifications.channels:  # This test saves a call.
         transaction.notifications.take_channels()
-    transaction.objects.settle()
+    transaction.objects.mark_committed()
     if transaction.session is not None:
         try:
             await call_sqlalchemy(transaction.session.lifecycle.follow_commit, commits.is_last)

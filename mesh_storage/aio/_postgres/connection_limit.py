@@ -123,7 +123,7 @@ class AsyncConnectionLimit:
         self.refusal: MeshStorageError | None = None
         """The server's latest refusal, if it is recent."""
 
-    def note_refusal(self, refusal: MeshStorageError, slots: int) -> None:
+    def withhold(self, refusal: MeshStorageError, slots: int) -> None:
         """Take over slots that the caller has acquired."""
         self._withheld.extend([None] * slots)
         self.refusal = refusal

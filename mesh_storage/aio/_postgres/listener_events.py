@@ -88,7 +88,7 @@ class AsyncListenerEvents:
             if not had_begun and wrapper.in_transaction() and self._connection.pgconn.transaction_status == IDLE:
                 wrapper.commit()
 
-    def note_reset(self) -> None:
+    def forget_session_state(self) -> None:
         """Record that the server session is being reset.
 
         A listener may skip its SET if the connection's `info` says that the value is current, so `info` is reset too.

@@ -62,5 +62,5 @@ async def _send_batches(transaction: AsyncTransaction, batches: Sequence[Batch])
     finally:
         for batch in batches:
             if batch.row_count and batch.statement.changes_rows:
-                connection.note_session_write()
+                connection.count_session_write()
     return None

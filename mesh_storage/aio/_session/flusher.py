@@ -122,11 +122,11 @@ class AsyncFlusher:
                 self._check(new, changed, deleted)
             self._inherited.flush(objects)
             for entity in self._flushed:
-                self._tracker.note_written(entity)
-            self._outdated.renew_other_classes(versions)
+                self._tracker.track_written(entity)
+            self._outdated.refresh_other_classes(versions)
         except BaseException as error:
             failure = StaleVersionError(str(error), frozenset(compared)) if isinstance(error, StaleDataError) else error
-            self._note_failed_flush(failure)
+            self._record_failed_flush(failure)
             if failure is error:
                 raise
             raise failure from error
@@ -189,7 +189,7 @@ class AsyncFlusher:
         if options.read_only:
             for entity in chain(new, deleted, filter(self._session.is_modified, changed)):
                 options.check_writable(entity)
-        self._stored.note_written(changed)
+        self._stored.remember_before_write(changed)
         for entity in changed:
             forget_omitted(instance_state(entity))
         if new or deleted:
@@ -212,15 +212,15 @@ class AsyncFlusher:
                 self._is_refused = True
                 raise
 
-    def _note_failed_flush(self, failure: BaseException) -> None:
+    def _record_failed_flush(self, failure: BaseException) -> None:
         is_untouched = self._session.is_active and (self._is_refused or isinstance(failure, InvalidInputError))
         # Inside a savepoint that the caller has created, SQLAlchemy rolls back only that one, so the work can continue.
         if not is_untouched and (self._transaction.savepoints.depth or not self._session.in_nested_transaction()):
             # Without `await`, the next call raises before it has recorded anything.
             fail_if_inactive(self._session, self._transaction)
-            call_back(self._transaction.note_failure(failure))
+            call_back(self._transaction.record_failure(failure))
 
-    def note_flush(self) -> None:
+    def check_listener_edits(self) -> None:
         if events_of(self._session).before_flush:  # A listener may have changed further objects.
             self._flushed = [*self._session.dirty]
         if self._tracker.has_documents:

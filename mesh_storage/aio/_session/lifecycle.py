@@ -21,7 +21,7 @@ from mesh_storage._mapping.allowlist import WRITES
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import drop_contradicted
 from mesh_storage._mapping.session.outdated import OutdatedObjects
-from mesh_storage._mapping.session.reloading import list_stored_attributes
+from mesh_storage._mapping.session.refreshing import list_stored_attributes
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.session.writing import attach_restored
@@ -63,7 +63,7 @@ class AsyncSessionLifecycle:
         self._discards_edits = False
         self._is_prepared = False
         self._is_following_commit = False
-        self._following_rollback = False
+        self._is_following_rollback = False
         self._listener_failure: tuple[BaseException, SessionTransaction | None] | None = None
         """The error that a listener raised after a commit, and the transaction that it left inactive, if any."""
 
@@ -101,7 +101,7 @@ class AsyncSessionLifecycle:
         self._nested.load_expired()
         if self._transaction.connection.has_written:
             with self._outdated.keeping_versions():
-                drop_contradicted(self._session, self._tracker.mappers, self._outdated.renew_columns)
+                drop_contradicted(self._session, self._tracker.mappers, self._outdated.refresh_columns)
         if emit:
             # SQLAlchemy would call the listeners again, after the COMMIT.
             mark_prepared(self._session.get_transaction())
@@ -112,8 +112,8 @@ class AsyncSessionLifecycle:
         self._is_prepared = False
         self._stored.forget()
         if not is_last:
-            self._outdated.note_commit(self._tracker.mappers)
-            self._stored.note_committed_versions(self._outdated.columns, self._tracker.mappers)
+            self._outdated.mark_all_outdated(self._tracker.mappers)
+            self._stored.remember_committed_versions(self._outdated.columns, self._tracker.mappers)
         elif self._is_private() and not find_own_events(self._session, ["after_commit"]):
             # No listener waits for the commit, which would only run SQLAlchemy's state machine.
             if (ended := self._session.get_transaction()) is not None:
@@ -134,7 +134,7 @@ class AsyncSessionLifecycle:
         is_exposed = transaction.session is not None and transaction.session.is_exposed
         return not is_exposed and not any(transaction.pool.sessions.by_call[WRITES])
 
-    def note_commit(self) -> None:
+    def refuse_local_commit(self) -> None:
         """Refuse a commit of the session's own transaction object, which would not reach the server."""
         if not self._is_following_commit and not self._session.in_nested_transaction():
             message = "this commit has stored nothing; call uow.commit() or session.commit() instead"
@@ -149,34 +149,34 @@ class AsyncSessionLifecycle:
 
     def follow_rollback(self) -> None:
         """Update the session after a rollback. Objects inserted in the transaction become transient again."""
-        self._following_rollback = True
+        self._is_following_rollback = True
         self._is_prepared = False
         try:
             if self._stored.is_used:
                 self._stored.void_unconfirmed_versions(self._stored.list_detached())
             self._roll_back_objects()
         finally:
-            self._following_rollback = False
+            self._is_following_rollback = False
 
     def _roll_back_objects(self) -> None:
         self._stored.added_or_deleted.clear()
         if not self._session.in_transaction() and any(entity in self._session for entity, _ in self._tracker.sweep()):
             autobegin(self._session)  # Unlike an assignment, a change in place after a commit has not begun one.
         if self._session.in_transaction():  # Otherwise, SQLAlchemy expires nothing.
-            self._outdated.note_rollback()
+            self._outdated.forget_expired()
         if not self._session.is_active:
             # SQLAlchemy has already rolled back, and would warn about changes made since then.
             self._expunge_each([*self._session.new, *self._session.dirty, *self._session.deleted])
         elif self._session.in_transaction():
             # On a lost connection, SQLAlchemy expires the objects without `after_rollback`.
-            self._stored.save([*self._session.identity_map.values()])
+            self._stored.save_before_rollback([*self._session.identity_map.values()])
         try:
             self._inherited.rollback()
         except DRIVER_ERRORS as error:
             # The server rolls back the transaction of a lost connection.
             logger.debug("rollback failed", exc_info=error)
 
-    def note_rollback(self) -> None:
+    def handle_session_rollback(self) -> None:
         """Handle a rollback that SQLAlchemy performed, for example because a `session.begin()` block raised.
 
         If the whole transaction was rolled back, the unit of work is marked as failed so that it cannot commit. If only
@@ -184,10 +184,10 @@ class AsyncSessionLifecycle:
         """
         transaction = self._transaction
         if (savepoint := self._session.get_nested_transaction()) is not None:
-            self._nested.note_rollback(savepoint)
-        elif not self._following_rollback:
-            self._stored.save([*self._session.identity_map.values()])
-        if self._following_rollback or transaction.is_waiting:
+            self._nested.prepare_rollback(savepoint)
+        elif not self._is_following_rollback:
+            self._stored.save_before_rollback([*self._session.identity_map.values()])
+        if self._is_following_rollback or transaction.is_waiting:
             return
         connection = transaction.connection
         # If only precompiled statements have written, SQLAlchemy does not know the connection, and has sent nothing.
@@ -196,9 +196,9 @@ class AsyncSessionLifecycle:
             message = "a session.begin() block raised, and the whole unit of work was rolled back; use savepoint()"
             transaction.fail(MeshStorageError(message))
 
-    def note_undeleted(self, entity: Any) -> None:
+    def save_undeleted(self, entity: Any) -> None:
         """Record an object whose deletion is being rolled back."""
-        self._stored.save([entity], is_final=not self._session.in_nested_transaction())
+        self._stored.save_before_rollback([entity], is_final=not self._session.in_nested_transaction())
 
     def continue_after_rollback(self, restored: list[Any]) -> None:
         """Keep the objects usable in the rest of the block."""

@@ -14,7 +14,7 @@ from mesh_storage._mapping.detached_objects import CLOSED
 from mesh_storage._mapping.related_objects import Loaded, list_loaded
 from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
 from mesh_storage._mapping.session.outdated import OutdatedObjects
-from mesh_storage._mapping.session.reloading import list_current_columns, list_stored_attributes, reload_columns
+from mesh_storage._mapping.session.refreshing import list_current_columns, list_stored_attributes, load_columns
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.session.writing import attach_restored
 from mesh_storage._mapping.snapshots import Scope
@@ -40,7 +40,7 @@ class AsyncNestedTransactions:
         self._transaction = transaction
         self._tracker = tracker
         self._outdated = outdated
-        self._followed: dict[int, SessionTransaction] = {}
+        self._by_depth: dict[int, SessionTransaction] = {}
         """The session's nested transaction for each savepoint of the unit of work, keyed by nesting depth."""
         self._scopes: dict[SessionTransaction, Scope] = {}
         """The scope of each savepoint that the caller opened through the session."""
@@ -62,18 +62,18 @@ class AsyncNestedTransactions:
         self._outdated.enter_savepoint()
         return started
 
-    def note_connection(self, innermost: SessionTransaction) -> None:
+    def record_writes_before(self, innermost: SessionTransaction) -> None:
         """Record the writes so far, because SQLAlchemy sends a SAVEPOINT when it first asks for the connection."""
-        for opened in (innermost, *self._followed.values()):
+        for opened in (innermost, *self._by_depth.values()):
             if opened.is_active:
                 self._writes_before.setdefault(opened, self._transaction.connection.pending_writes)
 
-    def note_rollback(self, savepoint: SessionTransaction) -> None:
+    def prepare_rollback(self, savepoint: SessionTransaction) -> None:
         """Prepare the objects for SQLAlchemy's rollback of a savepoint."""
         # SQLAlchemy expires only the objects that it knows to be changed.
         flag_all(change for change in self._tracker.sweep() if change[0] in self._session)
         if savepoint in self._scopes:
-            self._undo_nested(savepoint)
+            self._rewind_write_count(savepoint)
         states = [*map(instance_state, self._session.identity_map.values())]
         self.to_reload |= find_filters(list_loaded(states))
         for state in states:  # SQLAlchemy would still delete a child whose removal is rolled back.
@@ -82,18 +82,18 @@ class AsyncNestedTransactions:
     def forget_all(self) -> None:
         """Forget the savepoints that were left open at the end of the block."""
         self._has_ended = True
-        self._followed.clear()
+        self._by_depth.clear()
         self._writes_before.clear()
 
     def enter_savepoint(self) -> None:
         """Begin a nested session transaction for a new savepoint, so that a rollback can restore object state."""
         with self._tracker.flushing_only(()):  # `savepoint` has just flushed the in-place changes.
-            self._followed[self._transaction.savepoints.depth] = self._inherited.begin(nested=True).__enter__()
+            self._by_depth[self._transaction.savepoints.depth] = self._inherited.begin(nested=True).__enter__()
         self._outdated.enter_savepoint()
 
     def release_savepoint(self) -> None:
         """Commit the nested transaction of the innermost savepoint, which calls its listeners and then flushes."""
-        nested = self._followed.get(self._transaction.savepoints.depth)
+        nested = self._by_depth.get(self._transaction.savepoints.depth)
         if nested is None or not nested.is_active:
             self._session.flush()
         else:
@@ -103,17 +103,17 @@ class AsyncNestedTransactions:
         self._stop_recording_reads()
 
     def _stop_recording_reads(self) -> None:
-        if not self._followed and not self._scopes:
+        if not self._by_depth and not self._scopes:
             self._outdated.leave_savepoints()
 
     def leave_savepoint(self, error: BaseException | None) -> None:
         """End the nested transaction of the innermost savepoint. It is rolled back if `error` is given."""
-        if (nested := self._followed.pop(self._transaction.savepoints.depth, None)) is None:
+        if (nested := self._by_depth.pop(self._transaction.savepoints.depth, None)) is None:
             return
         # If the session has objects, the caller has used it again after closing it.
         is_closed = self._is_closing and not self._session.identity_map
         nested.__exit__(None if error is None else type(error), error, None)
-        if self._is_closing and not self._followed:
+        if self._is_closing and not self._by_depth:
             self._is_closing = False
             if is_closed and not self._session.in_nested_transaction():
                 Session.close(self._session)  # The application's override has run already.
@@ -124,13 +124,13 @@ class AsyncNestedTransactions:
             connection = self._session.connection()
             emit(self._session, self._session.get_transaction(), connection)
 
-    def _undo_nested(self, savepoint: SessionTransaction) -> None:
+    def _rewind_write_count(self, savepoint: SessionTransaction) -> None:
         connection = self._transaction.connection
         writes_before = self._writes_before.pop(savepoint, 0)
         self._rolled_back = savepoint, connection.pending_writes > writes_before
         connection.pending_writes = min(connection.pending_writes, writes_before)
 
-    def note_end(self, ended: SessionTransaction) -> None:
+    def leave_scope(self, ended: SessionTransaction) -> None:
         """Leave the scope of a savepoint that the caller has opened through the session."""
         self._writes_before.pop(ended, None)
         if (scope := self._scopes.pop(ended, None)) is None:
@@ -158,38 +158,40 @@ class AsyncNestedTransactions:
         """Load what a flush or a rollback has expired, so that it can be read under asyncio and after the block."""
         states = filter(attrgetter("expired_attributes"), list_states(self._session))
         if expired := [entity for state in states if _list_expired(state) and (entity := state.obj()) is not None]:
-            reload_columns(self._session, expired, _list_expired)
+            load_columns(self._session, expired, _list_expired)
         loaded, self.to_reload = self.to_reload, {}
         if loaded:
-            self._outdated.reload({pair: chosen for pair, chosen in loaded.items() if pair[1].key not in pair[0].dict})
+            self._outdated.reload_relationships(
+                {pair: chosen for pair, chosen in loaded.items() if pair[1].key not in pair[0].dict}
+            )
 
     def close_with(self, close: Callable[[], None]) -> None:
         """Detach all objects, but keep the writes of an open `savepoint()` block, which SQLAlchemy would roll back."""
         if not self._has_ended:
-            self._note_detached()
+            self._prevent_partial_commit()
         opened: list[SessionTransaction] = []
         nested = self._session.get_nested_transaction()
         while nested is not None and nested.nested:
             opened.append(nested)
             nested = nested.parent
-        own = self._followed.get(self._transaction.savepoints.depth)
+        own = self._by_depth.get(self._transaction.savepoints.depth)
         if own is None:
             for nested in opened:
-                self._note_discarded(nested)
+                self._flag_lost_writes(nested)
             close()
             return
         self._is_closing = True
         self._session.expunge_all()
         if own in opened:
             for abandoned in opened[: opened.index(own)]:
-                self._note_discarded(abandoned)
+                self._flag_lost_writes(abandoned)
                 abandoned.close()
             # After a failed statement, only this rollback lets the block continue.
             if not own.is_active or self._transaction.connection.pgconn.transaction_status == ABORTED:
-                self._note_discarded(own)
+                self._flag_lost_writes(own)
                 own.close()
 
-    def _note_detached(self) -> None:
+    def _prevent_partial_commit(self) -> None:
         """Keep the commit from storing only a part of the work, because closing the session drops its objects."""
         session = self._session
         connection = self._transaction.connection
@@ -197,11 +199,11 @@ class AsyncNestedTransactions:
             is_edited = session.new or session.deleted or any(map(session.is_modified, session.dirty))
             connection.has_lost_writes |= bool(is_edited or self._tracker.sweep())
         if not self._transaction.options.read_only:
-            self._outdated.note_close()
+            self._outdated.mark_all_unverified()
             for entity in (*session.identity_map.values(), *session.new):
                 self._transaction.objects.watch_detached(instance_state(entity), CLOSED)
 
-    def _note_discarded(self, nested: SessionTransaction) -> None:
+    def _flag_lost_writes(self, nested: SessionTransaction) -> None:
         """Make the commit raise if closing this nested transaction rolls back a write."""
         connection = self._transaction.connection
         if nested in self._writes_before and connection.pending_writes > self._writes_before[nested]:

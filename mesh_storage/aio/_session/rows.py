@@ -18,7 +18,7 @@ from mesh_storage._mapping.mutation_tracking import changed_since_read, keep_equ
 from mesh_storage._mapping.session import bulk
 from mesh_storage._mapping.session.conflicts import lock_rows
 from mesh_storage._mapping.session.outdated import OutdatedObjects
-from mesh_storage._mapping.session.reloading import list_unchanged_columns
+from mesh_storage._mapping.session.refreshing import list_unchanged_columns
 from mesh_storage._mapping.session.stale_versions import StaleVersions, get_version, name_version
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker
@@ -65,7 +65,7 @@ class AsyncSessionRows:
                     joined[number] = known
                     new.pop(key, None)
         attach_loaded(self._session, new)
-        self._tracker.note_built(model.mapper, new.values())
+        self._tracker.track_built(model.mapper, new.values())
         for collected in (self._loaded, self._outdated.read_in_savepoint):
             if collected is not None:
                 collected.update(new.values())
@@ -88,9 +88,9 @@ class AsyncSessionRows:
             with self._outdated.comparing_versions([state]):
                 for name in names:
                     set_committed_value(known, name, values[name])
-            self.note_stored(known, names)
+            self.mark_stored(known, names)
         if is_refresh:
-            self._outdated.note_read([state])
+            self._outdated.mark_current([state])
 
     def adopt(self, model: ModelInfo[Any], entities: Sequence[Any], *, inserted: Collection[_State]) -> None:
         """Attach objects that were just written. They replace the objects of deleted rows with the same keys."""
@@ -99,25 +99,25 @@ class AsyncSessionRows:
                 if (former := self.get_known(entity)) is not None:
                     expunge_alone(self._session, former)
         self.join_loaded(model, entities)
-        self._tracker.note_keys(model, map(instance_state, entities))
+        self._tracker.detect_inexact_keys(model, map(instance_state, entities))
         mark_inserted(self._session, inserted)
         if self._outdated.read_in_savepoint is not None:  # They show no other write, so no later rollback expires them.
             self._outdated.read_in_savepoint.difference_update(inserted)
 
-    def note_replaced(self, former: Mapping[_State, dict[str, Any]]) -> None:
+    def remember_replaced(self, former: Mapping[_State, dict[str, Any]]) -> None:
         """Record the values that the rows of these objects had before a `put`. A rollback restores them."""
-        self._stored.note_former(former)
+        self._stored.remember_former_rows(former)
         self._outdated.columns.update(former)  # A trigger may have stored other values than the objects show.
 
-    def note_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
+    def mark_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
         """Let an object show the row that a repository has deleted, as it was read just before."""
         state = instance_state(entity)
         shown = tuple(map(state.dict.get, model.columns, repeat(NO_VALUE)))
         if rows and (model.documents or rows[0] != shown or [*map(type, rows[0])] != [*map(type, shown)]):
             (current,) = model.build(rows)
             self._copy_row(current, entity, is_refresh=True)
-        self._outdated.note_read([state])
-        self._stored.note_deleted(state)
+        self._outdated.mark_current([state])
+        self._stored.mark_deleted(state)
         mark_flushed(self._session, new=(), edited=[], deleted=[state])
 
     @contextmanager
@@ -133,7 +133,7 @@ class AsyncSessionRows:
         """Return the objects with a version whose rows a repository statement may update."""
         if not statement.changes_versions or all(command == "DELETE FROM" for command, _ in statement.modifications):
             return []
-        concerned = self._tracker.concerned(statement, parameters)
+        concerned = self._tracker.list_concerned(statement, parameters)
         return [entity for entity in concerned if get_version(instance_state(entity)) is not NO_VALUE]
 
     def lock_versions(self, entities: list[Any]) -> StaleVersions:
@@ -156,51 +156,51 @@ class AsyncSessionRows:
             stale.compare(state, version, is_outdated=state in self._outdated.columns)
         return stale
 
-    def read_again(
+    def refresh_written(
         self, statement: Statement, parameters: Parameters, rows: Sequence[Row], stale: StaleVersions | None
     ) -> None:
         """Refresh the session's objects whose rows a repository has written. A rollback undoes the refresh."""
         if statement.written:
-            self._read_again(self._tracker.written(statement, parameters, rows), stale or StaleVersions())
+            self._refresh_after_write(self._tracker.list_written(statement, parameters, rows), stale or StaleVersions())
 
-    def read_keys_again(self, keys: Iterable[Any], stale: StaleVersions) -> None:
+    def refresh_written_keys(self, keys: Iterable[Any], stale: StaleVersions) -> None:
         """Refresh the objects with these identity keys, whose rows a bulk update has written."""
         stored: Any = self._session.identity_map
-        self._read_again([entity for entity in map(stored.get, keys) if entity is not None], stale)
+        self._refresh_after_write([entity for entity in map(stored.get, keys) if entity is not None], stale)
 
-    def _read_again(self, written: list[Any], stale: StaleVersions) -> None:
+    def _refresh_after_write(self, written: list[Any], stale: StaleVersions) -> None:
         if self._outdated.is_flushing:
             return
         if not self._session.autoflush:  # An object with a pending change keeps it, and then conflicts.
             written = [entity for entity in written if not _has_changes(entity) and entity not in self._session.deleted]
         if not written:
             return
-        self._stored.note_written(written)
+        self._stored.remember_before_write(written)
         with self._outdated.keeping_versions(stale):
-            self._tracker.read_again(written)
-            self._outdated.note_read([*map(instance_state, written)])
+            self._tracker.refresh_or_expunge(written)
+            self._outdated.mark_current([*map(instance_state, written)])
         if self._session.in_nested_transaction():
             for entity in written:
                 if entity not in self._session:
                     self._transaction.objects.scopes.on_rollback(partial(self._session.add, entity))
 
-    def note_stored(self, entity: Any, reloaded: Collection[str] | None = None) -> None:
-        """Record an object's current state, or the `reloaded` attributes, as the state stored in the database."""
-        if reloaded is not None:
-            keep_equal_documents(instance_state(entity), reloaded)
-        self._tracker.note(entity, reloaded)
-        if reloaded is not None:
+    def mark_stored(self, entity: Any, refreshed: Collection[str] | None = None) -> None:
+        """Record an object's current state, or the `refreshed` attributes, as the state stored in the database."""
+        if refreshed is not None:
+            keep_equal_documents(instance_state(entity), refreshed)
+        self._tracker.track(entity, refreshed)
+        if refreshed is not None:
             self.confirm_version(instance_state(entity))
 
     def confirm_version(self, state: _State) -> None:
         if state.manager.mapper.version_id_col is not None:
-            self._stored.note_version(state, is_committed=not self._transaction.connection.has_written)
+            self._stored.confirm_version(state, is_committed=not self._transaction.connection.has_written)
 
-    def note_loaded(self, state: InstanceState[Any]) -> None:
+    def track_loaded(self, state: InstanceState[Any]) -> None:
         """Record an object that a query has added to the session."""
         mapper = state.manager.mapper  # The first use of `state.mapper` takes several times as long.
         if mapper not in self._tracker.plain_mappers:
-            self._tracker.note(state.obj())
+            self._tracker.track(state.obj())
         if self._loaded is not None:
             self._loaded.add(state)
         if self._outdated.read_in_savepoint is not None:

@@ -41,7 +41,7 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
     session_writes = connection.session_writes
     listeners = AsyncBeginListeners(transaction, name)
     scope = transaction.objects.scopes.enter()
-    transaction.savepoints.enter(listeners.follow if session is None else None)
+    transaction.savepoints.enter(listeners.add_last_listener if session is None else None)
     editing = EDITING.get()
     EDITING.set(transaction.objects)  # FastAPI opens the unit of work of a sync dependency in another context.
     try:
@@ -125,7 +125,7 @@ class AsyncBeginListeners:
         self._name = savepoint_name
         self._are_inside = False
 
-    def follow(self, session: Session) -> None:
+    def add_last_listener(self, session: Session) -> None:
         """Add a last listener to `uow.session` before it connects."""
         # The session's own savepoints will be inside this one, which must then stay.
         self._transaction.savepoints.pin()

@@ -207,11 +207,11 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
 
     def _is_current(self, state: _State) -> bool:
         """Read a known object again if it is outdated, and return False if its row is gone."""
-        if state not in self.outdated.columns or self.outdated.is_flushing or self.outdated.is_renewing:
+        if state not in self.outdated.columns or self.outdated.is_flushing or self.outdated.is_refreshing:
             return True
         with suppress(MissingGreenlet):  # Under asyncio, a known parent stays readable without `await`.
             check_awaited()
-            self.outdated.renew({state})
+            self.outdated.refresh({state})
             return state not in self.outdated.columns
         return True
 
@@ -244,9 +244,9 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         self.flusher.flush_with(joined)
         writing.load_generated(self, [entity for entity in joined if entity in self], inserted)
         for entity in joined:
-            self.json_tracker.note(entity)
+            self.json_tracker.track(entity)
         if stored and objects.is_callers:
-            self.outdated.add(stored)
+            self.outdated.mark_outdated(stored)
         self._release_duplicates(copies)
         for loaded in related:
             if loaded.entity in self and (untrue := loaded.find_untrue()):
@@ -298,7 +298,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         if load and self.outdated.columns:  # The changes must be relative to the current rows.
             keys = (member.key or member.mapper.identity_key_from_instance(member.obj()) for member in given)
             known = (entity for entity in map(self.identity_map.get, keys) if entity is not None)
-            self.outdated.renew({*map(instance_state, known)})
+            self.outdated.refresh({*map(instance_state, known)})
         with hiding_omitted(outside if load else ()):
             merged = super().merge(instance, load=load, **options)
         shared = {id(value) for state in outside for value in state.dict.values()}
@@ -306,7 +306,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
             copy_shared_documents(state, shared)
             # Without `load`, SQLAlchemy replaces the values without a public event.
             if not load and not any(self.json_tracker.changed_in_place([state.obj()])):
-                self.session_rows.note_stored(state.obj())
+                self.session_rows.mark_stored(state.obj())
         if load and objects.detached is not None:
             for state in filter(objects.detached.__contains__, outside):
                 objects.watch_detached(state, ARGUMENT)
@@ -318,7 +318,9 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         """Refresh an object. Unlike in SQLAlchemy, its relationships keep their filters."""
         filters = self.queries.keep_filters([instance] if attribute_names is None and instance in self else ())
         super().refresh(instance, attribute_names, *args, **kwargs)
-        self.outdated.reload({pair: chosen for pair, chosen in filters.items() if pair[1].key in pair[0].dict})
+        self.outdated.reload_relationships(
+            {pair: chosen for pair, chosen in filters.items() if pair[1].key in pair[0].dict}
+        )
 
     def expire(self, instance: object, attribute_names: Iterable[str] | None = None) -> None:
         """Expire an object. A relationship loses its filter only if `attribute_names` has it."""
@@ -380,25 +382,25 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         self._joined.savepoints.check_none_open()
         call_back(self._joined.rollback())  # type: ignore[func-returns-value, unused-ignore]
 
-    def note_attached(self, entity: Any) -> None:
+    def track_attached(self, entity: Any) -> None:
         """Record a detached object that joins the session."""
         state = instance_state(entity)
-        self.json_tracker.note_attached(entity)
+        self.json_tracker.track_attached(entity)
         if has_filters(state):
             self.queries.expect_filters()
         detached = self._joined.objects.detached
         if detached is not None and state in detached.written:  # The block may have written its row again since.
-            self.outdated.add([state], needs_check=True)
+            self.outdated.mark_outdated([state], needs_check=True)
 
-    def note_joining(self, state: InstanceState[Any]) -> None:
+    def prepare_attach(self, state: InstanceState[Any]) -> None:
         check_not_shared(state)
         watch_edits(state.mapper)
         objects = self._joined.objects
-        objects.scopes.note_joining(state, is_inserted=state.key is None)
+        objects.scopes.restore_on_rollback(state, is_inserted=state.key is None)
         if objects.detached is not None:
             objects.detached.forget(state)
 
-    def note_deleted(self, state: _State) -> None:
+    def undelete_on_rollback(self, state: _State) -> None:
         self._joined.objects.scopes.on_rollback(partial(undelete, state))
 
     def get_bind(self, *arguments: Any, clause: Any = None, **keywords: Any) -> sqlalchemy.Connection:
@@ -424,46 +426,46 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         if self._joined.savepoints.on_bind is not None:
             self._joined.savepoints.on_bind(self)
         if (nested := self.get_nested_transaction()) is not None:
-            self.nested_transactions.note_connection(nested)
+            self.nested_transactions.record_writes_before(nested)
         return connection
 
 
-event.listen(AsyncJoinedSession, "before_attach", AsyncJoinedSession.note_joining, raw=True)
-event.listen(AsyncJoinedSession, "detached_to_persistent", AsyncJoinedSession.note_attached)
-event.listen(AsyncJoinedSession, "persistent_to_deleted", AsyncJoinedSession.note_deleted, raw=True)
+event.listen(AsyncJoinedSession, "before_attach", AsyncJoinedSession.prepare_attach, raw=True)
+event.listen(AsyncJoinedSession, "detached_to_persistent", AsyncJoinedSession.track_attached)
+event.listen(AsyncJoinedSession, "persistent_to_deleted", AsyncJoinedSession.undelete_on_rollback, raw=True)
 
 
 @event.listens_for(AsyncJoinedSession, "loaded_as_persistent", raw=True)
 def _after_load(session: AsyncJoinedSession, state: _State) -> None:
-    session.session_rows.note_loaded(state)
+    session.session_rows.track_loaded(state)
 
 
 @event.listens_for(AsyncJoinedSession, "pending_to_persistent")
 def _after_insert(session: AsyncJoinedSession, entity: Any) -> None:
-    session.json_tracker.note_written(entity)
+    session.json_tracker.track_written(entity)
 
 
 @event.listens_for(AsyncJoinedSession, "deleted_to_persistent")
 def _after_undelete(session: AsyncJoinedSession, entity: Any) -> None:
-    session.lifecycle.note_undeleted(entity)
+    session.lifecycle.save_undeleted(entity)
 
 
 @event.listens_for(AsyncJoinedSession, "after_flush")
 def _after_flush(session: AsyncJoinedSession, _context: object) -> None:
-    session.flusher.note_flush()
+    session.flusher.check_listener_edits()
 
 
 @event.listens_for(AsyncJoinedSession, "after_commit", insert=True)
 def _after_commit(session: AsyncJoinedSession) -> None:
-    session.lifecycle.note_commit()
+    session.lifecycle.refuse_local_commit()
 
 
 @event.listens_for(AsyncJoinedSession, "after_rollback")
 def _after_rollback(session: AsyncJoinedSession) -> None:
     session.queries.keep_filters(session.identity_map.values())
-    session.lifecycle.note_rollback()
+    session.lifecycle.handle_session_rollback()
 
 
 @event.listens_for(AsyncJoinedSession, "after_transaction_end")
 def _after_transaction_end(session: AsyncJoinedSession, ended: SessionTransaction) -> None:
-    session.nested_transactions.note_end(ended)
+    session.nested_transactions.leave_scope(ended)

@@ -81,7 +81,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
         if prefix and (outside := [key for key in arrays["key"] if not key.startswith(prefix)]):
             message = f"the destination {outside[0]!r} does not start with {prefix!r}; include the prefix in each key"
             raise InvalidInputError(message, field="routes")
-        self._note_write(routes, ["route"])
+        self._accept_edits(routes, ["route"])
         await self._lock(prefix)
         await transaction.execute(
             _DELETE_OTHERS_IN_RANGE if prefix else _DELETE_OTHERS, {"kept": arrays["key"], **bounds}

@@ -33,7 +33,7 @@ def list_unchanged_columns(state: _State) -> set[str]:
     return list_current_columns(state) - changed
 
 
-def reload_columns(
+def load_columns(
     session: Session, entities: Iterable[Any], names_of: Callable[[InstanceState[Any]], Collection[str]]
 ) -> list[Any]:
     """Reload selected column attributes of persistent objects, and return the objects whose rows no longer exist.
@@ -47,7 +47,7 @@ def reload_columns(
     missing: list[Any] = []
     for (mapper, names), group in groups.items():
         for start in range(0, len(group), _BATCH_SIZE):
-            missing += _reload(session, mapper, names, group[start : start + _BATCH_SIZE])
+            missing += _load_batch(session, mapper, names, group[start : start + _BATCH_SIZE])
     return missing
 
 
@@ -57,7 +57,7 @@ def list_current_columns(state: InstanceState[Any]) -> set[str]:
     return {column.key for column in columns if column.key in state.dict or not column.deferred}
 
 
-def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
+def _load_batch(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
     key = mapper.primary_key
     by_identity = {inspect(entity).identity: entity for entity in entities}
     # SQLAlchemy's composite and mutable types use a `refresh` listener to wrap loaded values. That listener needs an
@@ -83,17 +83,17 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
         for name, value in zip(names, values[len(key) :], strict=False):
             set_committed_value(entity, name, value)
         if not has_listeners:
-            note_refresh(inspect(entity), query, names)
+            track_refreshed(inspect(entity), query, names)
     if refreshed:
         undeferred = (undefer(mapper.column_attrs[name].class_attribute) for name in names)
-        _refresh(session, refreshed, names, select(mapper).where(is_wanted).options(*undeferred))
+        _load_through_session(session, refreshed, names, select(mapper).where(is_wanted).options(*undeferred))
     if has_unmatched_rows:
         # The server may store a key in another form, such as a padded CHAR. Only it can match those keys to their rows.
-        return [entity for entity in by_identity.values() if _reload(session, mapper, names, [entity])]
+        return [entity for entity in by_identity.values() if _load_batch(session, mapper, names, [entity])]
     return list(by_identity.values())
 
 
-def _refresh(session: Session, entities: list[Any], names: tuple[str, ...], query: Any) -> None:
+def _load_through_session(session: Session, entities: list[Any], names: tuple[str, ...], query: Any) -> None:
     """Refresh attributes with one ORM query, and then separately for each object that a filter has hidden from it."""
     with session.no_autoflush:
         if len(entities) > 1:
@@ -105,12 +105,12 @@ def _refresh(session: Session, entities: list[Any], names: tuple[str, ...], quer
             session.refresh(entity, names)
 
 
-def note_refresh(state: InstanceState[Any], query: object, names: Collection[str] | None) -> None:
+def track_refreshed(state: InstanceState[Any], query: object, names: Collection[str] | None) -> None:
     """Tell `uow.session` that a reload has replaced JSON values, whose in-place changes it looks for."""
     if (rows := getattr(state.session, "session_rows", None)) is not None:
         if query is None and names is not None:  # A bulk UPDATE has given the caller's value to every object.
             copy_shared_documents(state, {id(state.dict.get(name)) for name in names})
-        rows.note_stored(state.obj(), names)
+        rows.mark_stored(state.obj(), names)
     elif documents := mutation_tracking.get_documents(state):  # The object has moved on to the application's Session.
         mutation_tracking.record_documents(state, documents.keys() & (documents if names is None else names))
 
