@@ -1,4 +1,11 @@
-"""The objects of a transaction that are outside its Session."""
+"""The objects of a transaction that are outside its Session.
+
+No flush sees these objects, so three parts look after them:
+
+- `scopes` restores them after a rollback.
+- `entries` makes the commit refuse an edit of a runtime entry that no `update` has stored.
+- `detached` does the same for the arguments of `put` and `update`, and for objects that have left the Session.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -35,10 +42,13 @@ class CallerObjects:
     """Whether the caller may expect that a commit stores its in-place changes."""
     _scopes: Scopes | None = None
     _is_in_work: Callable[[], bool] | None = None
+    """For work that may be retried, a function that tells whether the work's own thread or task is calling it."""
     _is_redelivered = False
+    """Whether the work is a handler or a task, which is called again after every failure."""
     _constructed: WeakSet[_State] | None = None
     """The objects that this attempt has constructed, and that a retry constructs again."""
     _restored: Sequence[Any] = ()
+    """The objects that the end of an attempt has restored, until `undo_edits` returns them."""
 
     @property
     def scopes(self) -> Scopes:
@@ -52,6 +62,7 @@ class CallerObjects:
         return self._scopes is not None
 
     def hand_to_caller(self, *, may_write: bool) -> None:
+        """Start to watch objects, because the application receives this transaction as its unit of work."""
         self.is_callers = True
         self._may_write = may_write
 
@@ -110,6 +121,7 @@ class CallerObjects:
         return self.scopes.restore_all_on_rollback(states, are_inserted=are_inserted)
 
     def mark_constructed(self, state: _State) -> None:
+        """Exempt an object from being restored for a retry, which will construct its own."""
         if self._constructed is None:
             self._constructed = WeakSet()
         self._constructed.add(state)
@@ -135,11 +147,13 @@ class CallerObjects:
             self.entries.count_commit()
 
     def undo(self, *, is_last: bool) -> list[Any]:
-        """Restore the objects from outside after a rollback, and return them."""
+        """Restore the objects from outside after a rollback, and return them. If `is_last`, the block has ended."""
         if self._scopes is None:
             return []
         restored = self._scopes.undo()
         if not is_last:
+            # The block continues. The rollback could not undo in-place changes, but the next commit must not refuse
+            # them.
             if self.entries is not None:
                 self.entries.discard_in_place_changes()
             if self.detached is not None:
@@ -154,7 +168,8 @@ class CallerObjects:
         """Before a retry, also restore the objects that the work has only edited, and return all restored objects."""
         if self._is_in_work is None:
             return []
-        self._restored = restored = [*self._restored, *self.scopes.undo_edits()]
+        restored = [*self._restored, *self.scopes.undo_edits()]
+        self._restored = restored
         return restored
 
     def close(self) -> None:

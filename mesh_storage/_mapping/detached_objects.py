@@ -41,6 +41,7 @@ _watchers = WeakKeyDictionary[_State, "tuple[ref[DetachedObjects], str]"]()
 
 
 def find_watcher(state: _State) -> DetachedObjects | None:
+    """Return the watcher of the unit of work that has to refuse this object's edits, if there still is one."""
     reference, _ = _watchers.get(state, (None, ""))
     return None if reference is None else reference()
 
@@ -69,6 +70,7 @@ class DetachedObjects:
         _watchers[state] = ref(self), explanation
         state.info[WAS_WATCHED] = True
         self._rejoin.pop(state, None)
+        # The write has stored the earlier edits. If its savepoint fails, they are unstored again.
         if (entity := self._edited.pop(state, None)) is not None:
             self._scopes.on_savepoint_rollback(partial(self._edited.update, {state: entity}))
         if is_written and state not in self.written:
@@ -111,8 +113,11 @@ class DetachedObjects:
             self._earlier_changes[state] = _fingerprint_changes(state)
 
     def record_edit(self, state: _State, column: str | None, value: Any) -> Snapshot | None:
+        """Record an edit that is about to happen, for `check`. Return the snapshot that this has taken, if any."""
         if not self._is_open:
             return None
+        # The caller is correcting an object that a write has rejected. If it can rejoin the session, a flush stores the
+        # edit.
         if (rejoin := self._rejoin.pop(state, None)) is not None:
             rejoin(state)
             if state not in self:
@@ -129,7 +134,7 @@ class DetachedObjects:
         edits = [(state, name) for state in self._edited for name in _list_assigned(state)]
         edits += [(state, name) for state in self._with_documents for name in self._list_changed_in_place(state)]
         for state, name in edits:
-            if state.session_id is None:
+            if state.session_id is None:  # Otherwise, the Session that it has joined since will store the edit.
                 field = f"{state.class_.__name__}.{public_name(name)}"
                 _, explanation = _watchers.get(state, (None, ARGUMENT))
                 raise InvalidInputError(f"{field} was changed {explanation}", field=field)

@@ -49,12 +49,12 @@ def _watch_relationship(attribute: Any, link: RelationshipProperty[Any]) -> None
     else:
         listen_safely(attribute, "set", _before_link, raw=True)
     if link.cascade.delete_orphan:
-        listen_safely(
-            attribute, "remove" if link.uselist else "set", partial(_forget_orphan_on_restore, link), raw=True
-        )
+        removal = "remove" if link.uselist else "set"
+        listen_safely(attribute, removal, partial(_forget_orphan_on_restore, link), raw=True)
 
 
 def _report_construction(state: _State, *_: object) -> None:
+    """Tell the running attempt that it has constructed this object, which a retry therefore need not restore."""
     if (objects := EDITING.get()) is not None and objects.is_attempt:
         objects.mark_constructed(state)
 
@@ -73,6 +73,7 @@ def _before_edit(state: _State, column: str | None = None, value: Any = None) ->
         return None
     check_not_shared(state)
     snapshot: Snapshot | None = None
+    # Two units of work may care: one that has to refuse the edit, and the open one, whose retry has to undo it.
     if (watcher := find_watcher(state)) is not None:
         snapshot = watcher.record_edit(state, column, value)
     if (objects := EDITING.get()) is not None:
@@ -121,7 +122,8 @@ def _forget_orphan_on_restore(
     link: RelationshipProperty[Any], state: _State, value: Any, previous: Any, *_: object
 ) -> None:
     """Keep a flush from deleting a child whose removal was undone. It is an orphan before any snapshot is taken."""
-    child: Any = getattr(value if link.uselist else previous, STATE, None)
+    removed = value if link.uselist else previous
+    child: Any = getattr(removed, STATE, None)
 
     def forget() -> None:
         if state.obj() is not None and child not in RelationshipChange(state, link).deleted:

@@ -62,6 +62,7 @@ class EntryEdits:
             self._sweep()
 
     def record_assignment(self, entry: object) -> None:
+        """Make the commit refuse this entry, unless a write accepts the assignment first."""
         self._scopes.restore_on_rollback(instance_state(entry))  # A rollback discards the edit.
         if id(entry) not in self._assigned:
             self._assigned[id(entry)] = entry
@@ -72,7 +73,10 @@ class EntryEdits:
         written = {key for key in keys if isinstance(key, str)}
         key_name = key_names(model)[0]
         for entry in [*self._assigned.values()]:
-            is_written = entry.__class__ is model and isinstance(key := _get_key(entry), str) and key in written
+            if entry.__class__ is not model:
+                continue
+            key = _get_key(entry)
+            is_written = isinstance(key, str) and key in written
             if is_written and (names is None or originals_of(instance_state(entry)).keys() <= {key_name, *names}):
                 self._accept_assignments(entry)
         for key in written:
@@ -102,10 +106,14 @@ class EntryEdits:
         return NO_VALUE if values is NO_VALUE else values[0]
 
     def count_commit(self) -> None:
+        """Begin the next transaction, in which the values of all earlier results may be out of date."""
         self._transactions += 1
 
     def discard_in_place_changes(self) -> None:
-        """Let the commit ignore the in-place changes, which the caller means to discard, and `update` refuse them."""
+        """After a rollback, let the commit ignore the in-place changes, and `update` refuse them.
+
+        The caller means to discard these changes, but nothing can undo them.
+        """
         results = self._take_all()
         _mark_changed_as_undone(results)
         self._transactions += 1
@@ -119,6 +127,7 @@ class EntryEdits:
         for entry in self._assigned.values():
             check_stored(entry)
         self._assigned.clear()
+        # One comparison covers a whole result. Only a changed one has to be split, to find the entry for the error.
         if self._by_key or any(map(_has_changed, self._results)):
             self._index()
         for result in filter(_has_changed, self._list_indexed()):
@@ -155,6 +164,7 @@ class EntryEdits:
         return self._by_key.get((model, key), {}) if isinstance(key, str) else {}
 
     def _index(self) -> None:
+        """Split the results into single entries, and file them under their keys."""
         for result in self._results:
             for single in _split(result):
                 (entry,) = single.entries
@@ -207,10 +217,12 @@ def _mark_changed_as_undone(results: Iterable[_Result]) -> None:
 
 
 def _weaken(result: _Result) -> _Result | list[tuple[ref[Any], Any]]:
+    """Return weak references to the entries with their values, or the result itself if it has a change to report."""
     return result if _has_changed(result) else [*zip(map(ref, result.entries), result.values, strict=True)]
 
 
 def _split(result: _Result) -> list[_Result]:
+    """Return a result for each entry, with the fingerprint of the value that it was read with."""
     if len(result.entries) == 1:
         return [result]
     former = restore_value(result.form) if _has_changed(result) else result.values

@@ -48,7 +48,10 @@ class BatchLookup:
             kind = codec.sent_as if unique is None else column.type
             value = sa.literal_column(f"{_WANTED}.{parameter}{_render_cast(kind)}", kind)
             arrays.append(codec.array(parameter))
-            conditions.append(column == codec.received(value) if unique is None else _compare(column, value))
+            if unique is None:
+                conditions.append(column == codec.received(value))
+            else:
+                conditions.append(_compare(column, value))
         unnested = sa.func.unnest(*arrays).table_valued(*self._parameters, with_ordinality=_POSITION, name=_WANTED)
         wanted = unnested.render_derived(name=_WANTED)
         if model.is_library_table:

@@ -41,6 +41,7 @@ class Arguments:
         self._outside = {state: changes for state, changes in reachable.items() if state.session is not session}
         """The objects to copy, each with its loaded or changed relationships."""
         self.doubtful = list_doubtful(objects, outdated, self._outside)
+        """The objects whose rows have to be compared before the write, because they may have changed since the read."""
         for state in self._outside:
             objects.scopes.admit(state)
             objects.watch_detached(state, ARGUMENT)
@@ -62,10 +63,12 @@ class Arguments:
         """After the write, give the caller's objects their keys, versions and other stored values."""
         session = self._session
         self._objects.scopes.forget(map(instance_state, self._copies.values()))
+        # Leave those related objects as they are that the call has only passed through.
         changes = [change for group in self._outside.values() for change in group]
         affected = self._roots.union(*(change.added for change in changes), *(change.deleted for change in changes))
         written = [state for state in self._copies if state.modified or state.key is None or state in affected]
         related = [LoadedRelationships(state.obj()) for state in written]
+        # From here on, an edit of the caller's object must not reach the session's through a shared value.
         for state, copied in self._copies.items():
             copy_shared_documents(instance_state(copied), {*map(id, state.dict.values())})
             copy_assigned_labels(copied)
@@ -82,6 +85,7 @@ class Arguments:
             self._objects.watch_detached(state, ARGUMENT, is_written=True)
 
     def _settle_relationships(self, state: _State, own: Any) -> None:
+        """Mark the relationships of an argument as stored. `own` is the session's object for its row, if any."""
         for change in self._outside[state]:
             link = change.relationship
             if link.key in originals_of(state):

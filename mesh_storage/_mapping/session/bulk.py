@@ -54,6 +54,7 @@ def update_many(
     given = Expressions(criteria, list(expressions.values()), order_field="values")
     conditions = given.for_session(model.entities)
     has_generator = model.mapper.version_id_col is not None and model.mapper.version_id_generator
+    # One UPDATE can increase a counter, but only a flush can call the application's version generator.
     if _has_one_table(model) and (model.counts_versions or not has_generator):
         version = preparer_of(model).columns.version
         counted = {version: model.columns[version] + 1} if version and model.counts_versions else {}
@@ -88,8 +89,11 @@ def _has_one_table(model: ModelInfo[Any]) -> bool:
 def _execute(
     session: Session, model: ModelInfo[Any], statement: Any, written: IdentityKeys | None, *, is_keyed: bool
 ) -> int:
-    options: dict[str, Any] = {"synchronize_session": "fetch" if session.identity_map and written is None else False}
-    options |= model.forced_plan if is_keyed else {}
+    # With `written`, the caller refreshes the session's objects itself.
+    needs_sync = session.identity_map and written is None
+    options: dict[str, Any] = {"synchronize_session": "fetch" if needs_sync else False}
+    if is_keyed:
+        options |= model.forced_plan
     if written is None:
         result: Any = session.execute(statement, execution_options=options)
         return int(result.rowcount)
@@ -112,6 +116,7 @@ def delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) 
     for entity in entities:
         mapper = sa.inspect(entity).mapper
         if not (cascade or events_of(mapper).before_delete or events_of(mapper).after_delete):
+            # Make the relationships look empty, so that the flush neither loads nor changes the related rows.
             for relationship in mapper.relationships:
                 cascades = relationship.direction is not MANYTOONE or relationship.cascade.delete
                 if cascades and not relationship.viewonly and not is_query(relationship):

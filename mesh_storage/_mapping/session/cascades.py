@@ -1,4 +1,8 @@
-"""Make the cascade of a deletion follow the current rows, and not the children that were loaded earlier."""
+"""Make the cascade of a deletion follow the current rows, and not the children that were loaded earlier.
+
+Suppose that a block loads `host.disks` and commits, and another transaction then moves one of the disks. Deleting the
+host must spare that disk, and must reach the disks that have been added since.
+"""
 
 from typing import Any
 
@@ -45,6 +49,7 @@ def _deletes_parent(state: _State) -> bool:
 
 
 def _list_affected_links(state: _State) -> list[RelationshipProperty[Any]]:
+    """Return the relationships whose rows a deletion deletes or unlinks, apart from those with a pending change."""
     links = (link for link in list_loadable(state.mapper) if link.cascade.delete or link.direction is not MANYTOONE)
     return [link for link in links if not link.viewonly and link.key not in originals_of(state)]
 
@@ -65,6 +70,7 @@ def _reload_level(session: Session, outdated: OutdatedObjects, affected: list[Lo
     outdated.reload_relationships(filters)
     if events_of(session).do_orm_execute:
         _add_hidden_members(outdated, former)
+    # A reload keeps the columns of the members that the session knows, whose foreign keys may name another parent.
     doubtful = [
         pair
         for pair in list_loaded({state for state, _ in filters})

@@ -2,6 +2,7 @@
 
 `account.balance += 1` after `uow.commit()` computes the new balance from the old transaction's value. A plain Session
 would have expired that value. We keep it readable, so the flush has to make sure that the row still has it.
+`outdated.py` records which objects are outdated or unverified.
 """
 
 from __future__ import annotations
@@ -49,20 +50,28 @@ def check_flush(session: Session, outdated: OutdatedObjects, changed: list[Any],
     """
     dirty = [*map(instance_state, changed)]
     if outdated.columns:
-        dirty += _flag_added_children(outdated, _list_child_changes([*map(instance_state, session.new), *dirty]))
+        parents = [*map(instance_state, session.new), *dirty]
+        dirty += _flag_added_children(outdated, _list_child_changes(parents))
+
+    # Collect what the flush relies on: the former values of the changed columns, the parents of the deleted objects,
+    # and that a removed child still belongs to the collection.
     deletions = [*map(instance_state, deleted)]
     read_values = {state: list_read_values(state, outdated) for state in dirty if state in outdated.unverified}
     parent_keys = {state: _list_parent_keys(state, outdated) for state in deletions if state in outdated.unverified}
     changes = _list_child_changes(outdated.relationships.intersection(dirty))
     removed_children = [(change, child) for change in changes for child in change.deleted if child.persistent]
-    # These collections have a pending change, so `reload_cascades` has to leave them as they are.
-    cascading = _list_child_changes(outdated.relationships & list_cascade({*deletions, *find_orphans(changed)}))
+    # A deletion may also cascade along a collection with a pending change. `reload_cascades` has to leave that one as
+    # it is, so its children are compared instead.
+    doomed = list_cascade({*deletions, *find_orphans(changed)})
+    cascading = _list_child_changes(outdated.relationships & doomed)
     cascaded_children = [(change, child) for change in cascading for child in change.unchanged]
 
+    # Lock all of those rows, and compare them.
     compared = [state for state, values in (*read_values.items(), *parent_keys.items()) if values]
-    rows = lock_rows(session, [*compared, *(child for _, child in (*removed_children, *cascaded_children))])
+    children = (child for _, child in (*removed_children, *cascaded_children))
+    rows = lock_rows(session, [*compared, *children])
     for change, child in removed_children:
-        if not _has_parent(rows[child], change):
+        if not _has_parent(rows[child], change):  # Another transaction has moved or deleted it, so leave it alone.
             _leave_child(change, child)
             if child in read_values:
                 read_values[child] = list_read_values(child, outdated)
@@ -72,6 +81,7 @@ def check_flush(session: Session, outdated: OutdatedObjects, changed: list[Any],
     _check_single_children(session, _list_child_changes(outdated.relationships.intersection(dirty)))
     _check_columns(session, rows, parent_keys, read_values)
 
+    # There is no conflict, and the locks keep it that way until the transaction ends.
     for state, values in read_values.items():
         outdated.mark_verified(state, values)
     for state in outdated.columns.intersection(dirty):
@@ -105,6 +115,7 @@ def check_assigned_versions(session: Session, outdated: OutdatedObjects, entitie
         preparer = preparer_of(model_of(entity.__class__))
         name = preparer.columns.version
         read = originals_of(state).get(name or "", NO_VALUE)
+        # The model has no version, the caller has not assigned it, or the application generates the versions itself.
         if name is None or read is NO_VALUE or name in preparer.columns.writable:
             continue
         expected = preparer.find_expected_version(entity)
@@ -139,9 +150,12 @@ def list_read_values(state: _State, outdated: OutdatedObjects) -> dict[str, Any]
     """Return the values that the object's changed columns were read with, unless a version protects them."""
     model = model_of(state.class_)
     columns = preparer_of(model).columns
-    if columns.version in columns.ours:  # The application's own SQL may forget to increase a version of its models.
+    # The server changes the version of a mesh, node or route with every write. That of another model does not count,
+    # because the application's own SQL may forget to increase it.
+    if columns.version in columns.ours:
         return {}
     names = {name for name in columns.writable & originals_of(state).keys() if _may_depend_on_read(state, name)}
+    # After `disk.host = other`, the flush has yet to assign the foreign key, but that column counts as changed too.
     for change in RelationshipChange.find_all(state):
         if change.relationship.direction is MANYTOONE and (change.added or change.deleted or not change.current):
             names.update(link.own_name for link in find_links(change.relationship))
@@ -215,22 +229,30 @@ def _check_single_children(session: Session, changes: list[RelationshipChange]) 
 
 
 def _find_read_value(state: _State, name: str, outdated: OutdatedObjects) -> Any:
-    if (document := mutation_tracking.get_documents(state).get(name)) is not None:
+    """Return the value that a column was read with, its fingerprint, or `NO_VALUE` if neither is known."""
+    document = mutation_tracking.get_documents(state).get(name)
+    if document is not None:
         value, stored = document
-        return value if mutation_tracking.fingerprint_unchecked(value) == stored else _Fingerprint(stored)
+        if mutation_tracking.fingerprint_unchecked(value) == stored:
+            return value
+        return _Fingerprint(stored)
     original = originals_of(state).get(name, state.dict.get(name, NO_VALUE))
     if original is NO_VALUE:
         original = outdated.flagged.get((state, name), NO_VALUE)
     value, form = outdated.opaque.get((state, name), (None, None))
-    return _Fingerprint(form) if form is not None and value is original else original
+    if form is not None and value is original:
+        return _Fingerprint(form)
+    return original
 
 
 def _is_unchanged(session: Session, model: ModelInfo[Any], row: Mapping[str, Any], name: str, read: Any) -> bool:
+    """Return whether a row still has the value that was read. The cheapest comparisons come first."""
     column = model.columns[name]
     if isinstance(read, _Fingerprint):
         if not mutation_tracking.differs(row[name], read.form, column.type):
             return True
-        if (read := mutation_tracking.restore_value(read.form)) is NO_VALUE:
+        read = mutation_tracking.restore_value(read.form)
+        if read is NO_VALUE:
             return False
     if not writing.find_differences(model, {name: read}, row):
         return True
@@ -240,13 +262,15 @@ def _is_unchanged(session: Session, model: ModelInfo[Any], row: Mapping[str, Any
         return False
     # An object keeps the value that it was given, which the server may have rounded or normalized, as for REAL.
     compared = JSONB if isinstance(stored_type(column.type), sa.JSON) else sa.Text
-    is_same = sa.cast(sa.cast(sa.literal(read, column.type), column.type), compared) == sa.cast(column, compared)
+    as_stored = sa.cast(sa.literal(read, column.type), column.type)
+    is_same = sa.cast(as_stored, compared) == sa.cast(column, compared)
     has_key = (key == sa.literal(row[part], key.type) for part, key in zip(model.keys, model.ties, strict=False))
     query = sa.select(is_same).select_from(model.mapper.persist_selectable).where(*has_key)
     return bool(session.connection().scalar(query))
 
 
 def _list_parent_keys(state: _State, outdated: OutdatedObjects) -> dict[str, Any]:
+    """Return the unverified foreign keys of an object, as they were read, unless a version protects them."""
     model = model_of(state.class_)
     columns = preparer_of(model).columns
     if columns.version in columns.ours:
@@ -262,6 +286,7 @@ def _list_child_changes(states: Collection[_State]) -> list[RelationshipChange]:
 
 
 def _has_parent(row: dict[str, Any] | None, change: RelationshipChange) -> bool:
+    """Return whether a child's row exists, and still refers to the parent whose collection has changed."""
     parent = change.state
     changed_keys = {name: value for name, value in originals_of(parent).items() if name in parent.mapper.columns}
     return row is not None and is_joined(parent.dict | changed_keys, row, find_links(change.relationship))

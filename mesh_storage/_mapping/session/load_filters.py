@@ -35,6 +35,7 @@ class LoadFilter:
 
 
 WHOLE = LoadFilter()
+"""The filter of a relationship that was loaded completely."""
 _ONLY_MEMBERS = LoadFilter(members=())
 _recorded = WeakKeyDictionary[_State, dict[str, LoadFilter]]()
 """The filters outlive their Session, because a detached object may join another one."""
@@ -105,6 +106,8 @@ class QueryFilters:
         has_join_criteria = any(
             not option.propagate_to_loaders for option in self._options if isinstance(option, LoaderCriteriaOption)
         )
+        # No other query could select the same objects, for example after `contains_eager`, so only the members are
+        # kept.
         if is_ambiguous or is_left_empty or has_join_criteria or any(step.depends_on_query for step in steps):
             return _ONLY_MEMBERS
         criteria = steps[0].criteria if steps else ()
@@ -114,6 +117,7 @@ class QueryFilters:
 
 
 def record_filter(loaded: Loaded, load_filter: LoadFilter) -> None:
+    """Remember the filter that a relationship was just loaded with. An unfiltered one usually needs no record."""
     state, link = loaded
     if _expired:
         _expired.get(state, set()).discard(link.key)

@@ -1,8 +1,11 @@
-"""Track the objects that a Session has held since before its last commit, and read them again when a query asks.
+"""Track the objects that a Session has held since before its last commit, and refresh them when a query asks.
 
 Such an object is *outdated*. After `host = hosts.get(1)` and `uow.commit()`, `host` still shows the values of the first
-transaction, although another one may have changed its row. The next query that returns `host` renews it. If the caller
-changes it first, the flush compares it with its row (see `conflicts.py`).
+transaction, although another one may have changed its row. The next query that returns `host` *refreshes* its columns
+and *reloads* its loaded relationships.
+
+The object is also *unverified*. If the caller sets `host.name += "x"` before that query, the flush compares the old
+name with the row (see `conflicts.py`). A refresh leaves the edited name alone, so it does not replace that comparison.
 """
 
 from __future__ import annotations
@@ -43,20 +46,23 @@ class OutdatedObjects:
     """The objects of one Session that no query has returned since the last commit, or since they joined it.
 
     With `expire_on_commit=True`, objects could be read neither under asyncio nor after the block. `populate_existing`
-    would unload the relationships that a query does not name, and would hide a conflict by renewing the version of an
+    would unload the relationships that a query does not name, and would hide a conflict by replacing the version of an
     object that this transaction has already read.
     """
 
     is_refreshing = False
-    """Whether a query is running whose objects will be renewed, so that the queries which it causes need not be."""
+    """Whether a refresh or its query is running, so that the queries which it causes need not start another."""
     is_flushing = False
     """Whether a flush is running, which has already read the histories of the relationships."""
     _stale: StaleVersions | None = None
+    """Inside `keeping_versions`, the versions that refreshes have replaced so far."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self.columns: set[_State] = set()
+        """The objects whose columns the next query has to refresh."""
         self.relationships: set[_State] = set()
+        """The objects whose loaded relationships the next query has to reload."""
         self.unverified: dict[_State, frozenset[str]] = {}
         """The objects with values from before the last commit, each with its columns that are known to be current."""
         self.flagged: dict[tuple[_State, str], Any] = {}
@@ -68,7 +74,8 @@ class OutdatedObjects:
 
     def set_flushing(self, is_flushing: bool) -> bool:  # noqa: FBT001 - a setter
         """Record whether a flush is running, and return the previous setting."""
-        was_flushing, self.is_flushing = self.is_flushing, is_flushing
+        was_flushing = self.is_flushing
+        self.is_flushing = is_flushing
         return was_flushing
 
     def enter_savepoint(self) -> None:
@@ -79,23 +86,31 @@ class OutdatedObjects:
         self.read_in_savepoint = None
 
     def mark_all_outdated(self, mappers: Collection[Mapper[Any]]) -> None:
-        """Make all objects outdated, given their models. A loop may commit often, so most steps skip most objects."""
+        """Mark all objects as outdated and unverified after a commit. `mappers` are their models.
+
+        A loop may commit often while the session holds many objects, so most steps skip most objects.
+        """
         states = list_states(self._session)
         self.columns = {*states}
         self.relationships = {state for state, _ in list_all_loaded(self._session, mappers)}
+        # An object that has left the session may still be passed to `update`, which has to compare it too.
         detached = _list_detached(self.unverified.keys() - self.columns)
         self.unverified = dict.fromkeys(states + detached, _NO_NAMES)
         self.flagged = {}
         self.opaque = {}
+        # SQLAlchemy remembers the parent to which a child was last added, and ignores its removal from any other.
+        # Another transaction may now move the child.
         for state in list_with_parents(states):
-            parents_of(state).clear()  # SQLAlchemy would ignore an object's removal from any other parent.
+            parents_of(state).clear()
+        # A custom type may hold a value that can be changed in place. The comparison then needs its form as of now.
         for mapper, group in group_by_mapper(states, filter(_prepare_checks, mappers)):
             for state, name in product(group, _prepare_checks(mapper)):
-                if not isinstance(value := state.dict.get(name), Hashable):
+                value = state.dict.get(name)
+                if not isinstance(value, Hashable):
                     self.opaque[state, name] = value, mutation_tracking.fingerprint(value)
 
     def forget_expired(self) -> None:
-        """Forget what was read, because the rollback expires all objects of the session."""
+        """Leave only the detached objects unverified, because a rollback expires all objects of the session."""
         self.unverified = dict.fromkeys(_list_detached(self.unverified), _NO_NAMES)
 
     def mark_all_unverified(self) -> None:
@@ -103,14 +118,14 @@ class OutdatedObjects:
         self.unverified.update(dict.fromkeys(map(instance_state, self._session.identity_map.values()), _NO_NAMES))
 
     def mark_outdated(self, states: Collection[_State], *, needs_check: bool = False) -> None:
-        """Include objects from outside, which this transaction has not read."""
+        """Mark objects that this transaction has not read as outdated, and with `needs_check`, as unverified too."""
         self.columns.update(states)
         self.relationships.update(state for state, _ in list_loaded(states))
         if needs_check:
             self.unverified.update(dict.fromkeys(states, _NO_NAMES))
 
     def mark_current(self, states: Collection[_State]) -> None:
-        """Record that the columns without a pending change are current."""
+        """Record that these objects were just refreshed. A column with a pending change stays unverified."""
         self.columns.difference_update(states)
         for state in filter(self.unverified.__contains__, states):
             if originals_of(state) or mutation_tracking.changed_since_read(state):
@@ -121,12 +136,16 @@ class OutdatedObjects:
             self.read_in_savepoint.update(states)
 
     def mark_verified(self, state: _State, names: Iterable[str]) -> None:
+        """Record that these columns match the row, so that no further flush of this transaction compares them."""
         if state in self.unverified:
             self.unverified[state] = self.unverified[state].union(names)
 
     def remember_flagged(self, state: _State, name: str) -> None:
-        if state in self.unverified and (read := originals_of(state).get(name, state.dict[name])) is not NO_VALUE:
-            self.flagged[state, name] = read
+        """Keep the value that a column was read with, which `flag_modified` is about to erase from its history."""
+        if state in self.unverified:
+            read = originals_of(state).get(name, state.dict[name])
+            if read is not NO_VALUE:
+                self.flagged[state, name] = read
 
     def mark_relationships_current(self, states: Iterable[_State]) -> None:
         """Record that the loaded relationships are current. A reload skips one that has a pending change."""
@@ -136,37 +155,39 @@ class OutdatedObjects:
         self.relationships.difference_update([*unchanged])
 
     def refresh(self, states: set[_State], *, current: Collection[Loaded] = ()) -> None:
-        """Read those of the objects again that are outdated, and likewise the children that they have loaded.
+        """Refresh those of the objects that are outdated, reload their relationships, and continue with their children.
 
-        It does not continue from a parent. A loop that reads a child and commits would reload all siblings each time.
-        `current` are the relationships that a query has just loaded.
+        A parent gets only its columns refreshed. Otherwise, a loop that reads a child and commits would reload all
+        siblings each time. `current` are the relationships that a query has just loaded.
         """
-        if self.is_flushing:
+        if self.is_flushing:  # A flush listener is querying, and the flush relies on the relationships as they are.
             self.refresh_columns(states & self.columns)
             return
         seen = set(states)
-        while states:
+        while states:  # Each pass handles one level of the tree.
             self.refresh_columns(states & self.columns)
             loaded = list_loaded(states & self.relationships)
-            self.reload_relationships(
-                find_filters(pair for pair in loaded if pair not in current or _has_former_parent(pair))
-            )
+            needed = (pair for pair in loaded if pair not in current or _has_former_parent(pair))
+            self.reload_relationships(find_filters(needed))
             self.mark_relationships_current(states & self.relationships)
+
             loaded = list_loaded(states)
-            states = list_members(pair for pair in loaded if pair[1].direction is ONETOMANY) - seen
-            seen |= states
-            self.refresh_columns((list_members(loaded) - states) & self.columns)
+            children = list_members(pair for pair in loaded if pair[1].direction is ONETOMANY) - seen
+            seen |= children
+            self.refresh_columns((list_members(loaded) - children) & self.columns)
+            states = children
 
     @contextmanager
     def refreshing(self) -> Generator[None]:
-        was_refreshing, self.is_refreshing = self.is_refreshing, True
+        was_refreshing = self.is_refreshing
+        self.is_refreshing = True
         try:
             yield
         finally:
             self.is_refreshing = was_refreshing
 
     def refresh_columns(self, states: set[_State]) -> list[Any]:
-        """Read the columns that have no pending change again. Return the objects whose rows are gone."""
+        """Refresh the columns that have no pending change, outdated or not. Return the objects whose rows are gone."""
         entities = [entity for state in states if state.persistent and (entity := state.obj()) is not None]
         if not entities:
             return []
@@ -176,7 +197,7 @@ class OutdatedObjects:
         return gone
 
     def reload_relationships(self, filters: Mapping[Loaded, LoadFilter]) -> None:
-        """Read relationships from the database."""
+        """Reload these relationships, each with its filter."""
         with self.refreshing():
             reload_relationships(self._session, filters)
         self.mark_read_in_savepoint(filters)
@@ -189,12 +210,17 @@ class OutdatedObjects:
     def keeping_versions(self, stale: StaleVersions | None = None) -> Generator[None]:
         """Surround a write, so that an object keeps its version if another transaction had changed its row.
 
-        The write itself needs the current version, so the reads that precede it renew the version until the block ends.
-        A write that has compared the versions itself passes them as `stale`.
+        The write itself needs the current version. A refresh inside the block therefore replaces a stale version, and
+        the end of the block puts it back (see `stale_versions.py`). A write that has compared the versions itself
+        passes them as `stale`.
         """
         outer = self._stale
-        kept = StaleVersions() if stale is None else stale
-        self._stale = kept if stale is None else None
+        if stale is None:
+            kept = StaleVersions()
+            self._stale = kept
+        else:  # The write has happened, so a refresh finds its new version, which is no sign of a conflict.
+            kept = stale
+            self._stale = None
         try:
             yield
         finally:
@@ -220,7 +246,8 @@ class OutdatedObjects:
     def refresh_other_classes(self, versions: Mapping[_State, Any]) -> None:
         """Refresh the other objects for the rows that a flush has written, given the versions that it has compared.
 
-        Without a discriminator, a subclass has its own identity keys.
+        Without a discriminator, a subclass has its own identity keys. The session may then hold both a `Node` and an
+        object of the application's subclass for one row.
         """
         stale = StaleVersions()
         others: set[_State] = set()
@@ -240,7 +267,7 @@ def _list_detached(states: Iterable[_State]) -> list[_State]:
 
 
 def _has_former_parent(loaded: Loaded) -> bool:
-    """Return whether a query has loaded a parent by the foreign key that the object had before it was renewed."""
+    """Return whether a query has loaded a parent by the foreign key that the object had before its refresh."""
     state, link = loaded
     return link.direction is MANYTOONE and has_other_parent(state.dict, link)
 

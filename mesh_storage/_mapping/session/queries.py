@@ -86,6 +86,7 @@ class SessionQueries:
     def execute(self, executed: ORMExecuteState) -> Any:
         """Return the result of a statement, or None to let the Session execute it."""
         outdated = self._outdated
+        # The statement belongs to a refresh, or loads an expired attribute of one object.
         if outdated.is_refreshing or executed.is_column_load:
             return None
         if executed.is_update or executed.is_delete:
@@ -109,17 +110,18 @@ class SessionQueries:
         return {name: value for name, value in given.items() if name not in _BUILT_IN_OPTIONS and name[0] != "_"}
 
     def _prepare_bulk_write(self, executed: ORMExecuteState) -> None:
-        """Renew the objects on which SQLAlchemy evaluates the statement, to find out how it changes them."""
+        """Refresh the outdated objects on which SQLAlchemy evaluates the statement, to see how it changes them."""
         strategy = executed.execution_options.get("synchronize_session", "auto")
         mapper = executed.bind_mapper
-        if mapper is not None and strategy is not False and (executed.is_update or strategy != "fetch"):
+        if mapper is None or strategy is False:
+            return
+        if executed.is_update or strategy != "fetch":  # For a DELETE with "fetch", the server names the rows.
+            states = {state for state in self._outdated.columns if state.mapper.common_parent(mapper)}
             with self._outdated.keeping_versions():
-                self._outdated.refresh_columns(
-                    {state for state in self._outdated.columns if state.mapper.common_parent(mapper)}
-                )
+                self._outdated.refresh_columns(states)
 
     def _prepare_stream(self, filters: QueryFilters) -> None:
-        """Renew all objects now, because the rows are fetched later."""
+        """Refresh all outdated objects before a streamed query, as with `yield_per`, whose rows are fetched later."""
         outdated = self._outdated
         if filters:
             for state, link in list_loaded(outdated.relationships):
@@ -129,9 +131,10 @@ class SessionQueries:
         outdated.refresh(outdated.columns | outdated.relationships)
 
     def _execute_and_refresh(self, executed: ORMExecuteState, filters: QueryFilters) -> Any:
-        """Let a query load the outdated relationships itself, as after an expiry, and then renew the rest."""
+        """Let a query load the outdated relationships itself, as after an expiry, and then refresh the rest."""
         outdated = self._outdated
-        seen = _SeenObjects(outdated, filters, any(map(loads_expression, options_of(executed.statement))))
+        has_expressions = any(map(loads_expression, options_of(executed.statement)))
+        seen = _SeenObjects(outdated, filters, has_expressions)
         try:
             with outdated.refreshing(), watching_lookups(self._session, seen.add):
                 result = executed.invoke_statement()
@@ -143,6 +146,7 @@ class SessionQueries:
             filters.apply_to_lazy_loads(
                 [state for state in seen.known if state in outdated.columns or state in outdated.relationships]
             )
+        # Record how the query has filtered each relationship, so that a later reload repeats that filter.
         if self._has_filters:
             new = (self._session.identity_map.get(key) for key in seen.new_keys)
             for pair in (*loaded, *list_loaded(instance_state(entity) for entity in new if entity is not None)):
@@ -155,6 +159,7 @@ class SessionQueries:
             )  # A parent may have been loaded by an outdated foreign key.
             returned = {instance_state(value) for value in values if STATE in getattr(value, "__dict__", ())}
             outdated.refresh(returned | parents, current=loaded)
+            # These objects were found on the way, for example by a joined load.
             outdated.refresh_columns(outdated.columns.intersection(seen.known) - returned - parents)
         return result
 
@@ -164,6 +169,7 @@ class SessionQueries:
 
 
 def _filter_lazy_load(executed: ORMExecuteState, parent: _State) -> None:
+    """Give a lazy load the filter that its relationship had before it was expired."""
     path: Any = executed.loader_strategy_path
     link = path[-1]
     load_filter = take_lazy_filter(parent, link.key)
@@ -192,6 +198,7 @@ class _SeenObjects:
         """The objects that the session already had, with the relationships that they had loaded."""
 
     def add(self, key: Any, entity: Any) -> None:
+        """Handle an object that the query has looked up in the identity map. `entity` is None if the object is new."""
         if entity is None:
             self.new_keys.add(key)
             return
@@ -200,6 +207,7 @@ class _SeenObjects:
             return
         if state in self._outdated.relationships:
             self._unloaded.unload(pair for pair in list_loaded([state]) if self._filters.may_load(pair[1]))
+        # A query keeps the loaded value of a `with_expression` attribute, so take that away too.
         if self._has_expressions and state in self._outdated.columns:
             names = {column.key for column in filter(is_query_expression, state.mapper.column_attrs)}
             self._expressions += [(state.dict, name, state.dict.pop(name)) for name in names & state.dict.keys()]
@@ -213,13 +221,19 @@ class _SeenObjects:
         }
 
     def restore(self) -> None:
+        """Put back what the query has not loaded again."""
         self._unloaded.restore()
         for attributes, name, value in self._expressions:
             attributes.setdefault(name, value)
 
 
 class RequestedLoad:
-    """The relationships that a repository's read loads again, because its `load=` names them."""
+    """The relationships that a repository's read loads again, because its `load=` names them.
+
+    If a collection was already loaded in this transaction, and either read has a filter, different members are a
+    *doubt*. The cause may be the other filter, which is an error, or a change of the rows. `resolve_doubts` repeats the
+    former filter to tell them apart.
+    """
 
     def __init__(self, outdated: OutdatedObjects, requested: Collection[Loaded], filters: QueryFilters) -> None:
         self._outdated = outdated

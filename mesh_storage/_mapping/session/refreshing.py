@@ -1,4 +1,8 @@
-"""Read the columns of many objects of a Session again, with one statement."""
+"""Load the columns of many objects of a Session from their rows, with one statement.
+
+`load_columns` replaces whichever columns its caller names. `OutdatedObjects.refresh_columns` builds on it, and also
+spares pending changes and records what is current.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,8 @@ Even with a 32-column primary key, the statement stays below PostgreSQL's limit 
 def list_unchanged_columns(state: _State) -> set[str]:
     """Return the columns that a read may replace. A changed object keeps its version, so that a flush compares it."""
     changed = {*originals_of(state), *mutation_tracking.changed_since_read(state)}
-    if changed and (version := state.mapper.version_id_col) is not None:
+    version = state.mapper.version_id_col
+    if changed and version is not None:
         changed |= {state.mapper.get_property_by_column(version).key} & state.dict.keys()
     return list_current_columns(state) - changed
 
@@ -36,7 +41,7 @@ def list_unchanged_columns(state: _State) -> set[str]:
 def load_columns(
     session: Session, entities: Iterable[Any], names_of: Callable[[InstanceState[Any]], Collection[str]]
 ) -> list[Any]:
-    """Reload selected column attributes of persistent objects, and return the objects whose rows no longer exist.
+    """Load selected column attributes of persistent objects, and return the objects whose rows no longer exist.
 
     The query bypasses the session's filters, which could make an existing row appear to be deleted.
     """
@@ -61,32 +66,37 @@ def _load_batch(session: Session, mapper: Mapper[Any], names: tuple[str, ...], e
     key = mapper.primary_key
     by_identity = {inspect(entity).identity: entity for entity in entities}
     # SQLAlchemy's composite and mutable types use a `refresh` listener to wrap loaded values. That listener needs an
-    # ORM query, so objects with such listeners are reloaded through the session.
+    # ORM query, so the query below then only finds out which rows exist.
     listeners = events_of(mapper.class_manager).refresh
     has_listeners = bool(names) and not all(ignores_model(listener, mapper) for listener in listeners)
     columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
-    compared = key[0] if len(key) == 1 else tuple_(*key)
-    wanted = [identity[0] if len(key) == 1 else identity for identity in by_identity]
+    if len(key) == 1:
+        compared: Any = key[0]
+        wanted = [identity[0] for identity in by_identity]
+    else:
+        compared = tuple_(*key)
+        wanted = [*by_identity]
     is_wanted = compared.in_(bindparam(None, wanted, type_=compared.type, expanding=True))
     query = select(*key, *columns).select_from(mapper.persist_selectable).where(is_wanted)
-    refreshed: list[Any] = []
+
+    existing: list[Any] = []
     has_unmatched_rows = False
     for row in session.connection().execute(query, execution_options=model_of(mapper.class_).forced_plan).all():
         values: tuple[Any, ...] = tuple(row)
+        # With a single object, the row is its own, in whichever form the server returns the key.
         identity = inspect(entities[0]).identity if len(entities) == 1 else values[: len(key)]
         entity = by_identity.pop(identity, None)
         if entity is None:
             has_unmatched_rows = True
-            continue
-        if has_listeners:
-            refreshed.append(entity)
-        for name, value in zip(names, values[len(key) :], strict=False):
-            set_committed_value(entity, name, value)
-        if not has_listeners:
+        elif has_listeners:
+            existing.append(entity)
+        else:
+            for name, value in zip(names, values[len(key) :], strict=False):
+                set_committed_value(entity, name, value)
             track_refreshed(inspect(entity), query, names)
-    if refreshed:
+    if existing:
         undeferred = (undefer(mapper.column_attrs[name].class_attribute) for name in names)
-        _load_through_session(session, refreshed, names, select(mapper).where(is_wanted).options(*undeferred))
+        _load_through_session(session, existing, names, select(mapper).where(is_wanted).options(*undeferred))
     if has_unmatched_rows:
         # The server may store a key in another form, such as a padded CHAR. Only it can match those keys to their rows.
         return [entity for entity in by_identity.values() if _load_batch(session, mapper, names, [entity])]
@@ -106,7 +116,7 @@ def _load_through_session(session: Session, entities: list[Any], names: tuple[st
 
 
 def track_refreshed(state: InstanceState[Any], query: object, names: Collection[str] | None) -> None:
-    """Tell `uow.session` that a reload has replaced JSON values, whose in-place changes it looks for."""
+    """Tell `uow.session` that a refresh has replaced JSON values, whose in-place changes it looks for."""
     if (rows := getattr(state.session, "session_rows", None)) is not None:
         if query is None and names is not None:  # A bulk UPDATE has given the caller's value to every object.
             copy_shared_documents(state, {id(state.dict.get(name)) for name in names})

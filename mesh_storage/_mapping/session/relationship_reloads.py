@@ -1,4 +1,8 @@
-"""Load the relationships of a Session's objects again, and keep the collections that the caller may hold."""
+"""Reload the relationships of a Session's objects, and keep the collections that the caller may hold.
+
+A query skips a relationship that is already loaded. A reload therefore takes it from its object first. If the query
+then finds the same members, the object gets its former collection back, so `disks = host.disks` stays usable.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,9 @@ def reload_relationships(session: Session, filters: Mapping[Loaded, LoadFilter])
     groups = defaultdict[tuple[Any, RelationshipProperty[Any], LoadFilter | None], dict[_State, LoadFilter]](dict)
     for (state, link), load_filter in filters.items():
         if state.persistent and state.obj() is not None and link.key not in originals_of(state):
-            groups[state.class_, link, load_filter if load_filter.members is None else None][state] = load_filter
+            # A filter that lists its members belongs to one object. `_reload_members` combines all of those.
+            shared = load_filter if load_filter.members is None else None
+            groups[state.class_, link, shared][state] = load_filter
     for (_, link, shared), group in groups.items():
         unloaded = UnloadedRelationships((state, link) for state in group)
         try:
@@ -78,7 +84,8 @@ def reload_relationships(session: Session, filters: Mapping[Loaded, LoadFilter])
 
 def _load(session: Session, link: RelationshipProperty[Any], parents: list[_State], load_filter: LoadFilter) -> None:
     model = model_of(parents[0].class_)
-    loader = load_whole(link.class_attribute.and_(*load_filter.criteria) if load_filter.criteria else link)
+    narrowed = link.class_attribute.and_(*load_filter.criteria) if load_filter.criteria else link
+    loader = load_whole(narrowed)
     query = model.entities.where(model.has_any_key([state.identity or () for state in parents]))
     query = query.options(loader, *load_filter.options).execution_options(**load_filter.execution_options)
     new_keys: set[Any] = set()
@@ -107,16 +114,19 @@ def _reload_members(session: Session, link: RelationshipProperty[Any], group: di
         if link.key in state.dict or not identities:
             found = {instance_state(member).key: member for member in list_related(state.dict, link)}
             members = [found[key] for key in load_filter.members or () if key in found]
-            set_committed_value(state.obj(), link.key, members if link.uselist else next(iter(members), None))
+            value = members if link.uselist else next(iter(members), None)
+            set_committed_value(state.obj(), link.key, value)
 
 
 def _keep_or_retire(entity: Any, link: RelationshipProperty[Any], former: Any) -> None:
+    """Give an object its former collection back if a reload has found the same members. Otherwise, retire that one."""
     attributes = entity.__dict__
     members = list_related(attributes, link)
     before = [*map(id, list_related({link.key: former}, link))]
     now = [*map(id, members)]
     has_same_keys = not hasattr(former, "keys") or former.keys() == attributes[link.key].keys()
-    if has_same_keys and (before == now if link.order_by else {*before} == {*now}):
+    has_same_members = before == now if link.order_by else {*before} == {*now}
+    if has_same_keys and has_same_members:
         attributes[link.key] = former
         return
     retire(former)

@@ -102,7 +102,9 @@ class SessionFactory(FallbackReasons):
         Raises:
             ConfigurationError: An engine has another database, or translates schemas.
         """
-        engines = [getattr(bind, "sync_engine", bind) for bind in (self._binds if binds is None else binds)]
+        if binds is None:
+            binds = self._binds
+        engines = [getattr(bind, "sync_engine", bind) for bind in binds]
         urls = [engine.engine.url for engine in engines]
         if any(engine.get_execution_options().get("schema_translate_map") for engine in engines):
             raise ConfigurationError(
@@ -130,14 +132,12 @@ def _resolve(given: Any) -> tuple[type[Session], dict[str, Any]]:
         return given, {}
     unknown = cast("Any", given)
     options = dict(getattr(unknown, "kw", {}))
+    # A `sessionmaker` names its class in `class_`, and an `AsyncSession` class in `sync_session_class`.
     inner = options.get("sync_session_class") or getattr(
         unknown, "class_", getattr(unknown, "sync_session_class", None)
     )
-    if (
-        inner is None
-        or isinstance(unknown, Session)
-        or (hasattr(unknown, "sync_session") and not isinstance(unknown, type))
-    ):
+    is_instance = isinstance(unknown, Session) or (hasattr(unknown, "sync_session") and not isinstance(unknown, type))
+    if inner is None or is_instance:
         raise InvalidInputError(
             f"session_class must be a subclass of Session or a sessionmaker, not {unknown!r}", field="session_class"
         )

@@ -1,7 +1,8 @@
 """Keep a repository's write from hiding a conflict.
 
-A block reads a node, another transaction changes it, and the block calls `nodes.label`. That call refreshes the node.
-If it also renewed the version, the block's next edit, which it has decided from the first read, would not conflict.
+A block reads a node, another transaction changes it, and the block calls `nodes.label`. The node's version is then
+*stale*: its row had another one before that write. The call refreshes the node. If it also replaced the version, the
+block's next edit, which it has decided from the first read, would not conflict.
 """
 
 from functools import cache
@@ -14,6 +15,7 @@ from mesh_storage._adapters.sqlalchemy import originals_of
 
 
 def name_version(state: InstanceState[Any]) -> str | None:
+    """Return the name of an object's version attribute, or None if its model has none."""
     return _name_version(state.manager.mapper)
 
 
@@ -26,7 +28,9 @@ def _name_version(mapper: Mapper[Any]) -> str | None:
 def get_version(state: InstanceState[Any]) -> Any:
     """Return the version that a flush would compare, or `NO_VALUE` if the object has none."""
     name = name_version(state)
-    return NO_VALUE if name is None else originals_of(state).get(name, state.dict.get(name, NO_VALUE))
+    if name is None:
+        return NO_VALUE
+    return originals_of(state).get(name, state.dict.get(name, NO_VALUE))
 
 
 class StaleVersions:
@@ -34,6 +38,7 @@ class StaleVersions:
 
     def __init__(self) -> None:
         self._versions: dict[InstanceState[Any], tuple[Any, bool]] = {}
+        """Each object's stale version, and whether the object was outdated before the write."""
 
     def add(self, state: InstanceState[Any], version: object, *, is_outdated: bool) -> None:
         self._versions.setdefault(state, (version, is_outdated))
@@ -44,10 +49,11 @@ class StaleVersions:
             self.add(state, version, is_outdated=is_outdated)
 
     def include(self, other: StaleVersions) -> None:
+        """Add the versions of an inner write. Those that are already here are older, and stay."""
         self._versions = other._versions | self._versions
 
     def restore(self) -> list[InstanceState[Any]]:
-        """Give the objects their stale versions back, and return those that the next query has to renew."""
+        """Give the objects their stale versions back, and return those that the next query has to refresh."""
         for state, (version, _) in self._versions.items():
             name = name_version(state) or ""
             if state.persistent and name in state.dict and name not in originals_of(state):

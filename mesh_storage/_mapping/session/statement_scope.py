@@ -61,6 +61,7 @@ def may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
     if any(isinstance(option, LoaderCriteriaOption) for option in options_of(statement)):
         return True
 
+    # The tuple lets the cache hold a result of None, which means that the columns are unknown.
     def analyze() -> tuple[ReadColumns]:
         computed = (
             column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column)
@@ -86,11 +87,12 @@ def list_identities(parameters: Parameters) -> Sequence[Identity] | None:
 
 
 def is_concerned(entity: object, classes: set[type], statement: Statement, parameters: Parameters) -> bool:
+    """Return whether a repository statement may read or write an object's row. `classes` are those of its tables."""
     state = instance_state(entity)
     key = state.key if state.persistent else None
-    return (
-        key is not None and key[0] in classes and (not statement.may_write or statement.may_write(parameters, key[1]))
-    )
+    if key is None or key[0] not in classes:
+        return False
+    return not statement.may_write or statement.may_write(parameters, key[1])
 
 
 @cache

@@ -1,4 +1,15 @@
-"""Keep the objects of a Session readable after a rollback, which expires them."""
+"""Keep the objects of a Session readable after a rollback, which expires them.
+
+If a block raises after `node.port = 80`, the caller may still log `node.name`, although the node can no longer load
+anything. Three steps give it the values that it was read with:
+
+1. `remember_before_write` copies them before a flush replaces them.
+2. `save_before_rollback` adds the values of all other objects, just before SQLAlchemy expires them.
+3. `restore` puts them back, once the objects have left the Session.
+
+This module also voids version counters. If a rolled-back write has made version 4, the next writer makes version 4 too,
+so an object that kept it would overwrite that writer's change without a conflict.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +43,7 @@ class StoredValues:
         self.is_used = False
         """Whether anything has been recorded. Most blocks only read, and then need none of the weak collections."""
         self._has_flushed = False
+        """Whether the transaction has written, after which the former members of a relationship are unknown."""
         self._committed: dict[_State, object] = {}
         """Like `_confirmed`, for the objects that the session had at its last commit."""
 
@@ -43,11 +55,13 @@ class StoredValues:
 
     @cached_property
     def _before_write(self) -> WeakKeyDictionary[_State, dict[str, Any]]:
+        """The column values that objects had before this transaction first wrote them."""
         self.is_used = True
         return WeakKeyDictionary()
 
     @cached_property
     def _before_rollback(self) -> WeakKeyDictionary[_State, dict[str, Any]]:
+        """The values that `restore` puts back."""
         self.is_used = True
         return WeakKeyDictionary()
 
@@ -58,11 +72,12 @@ class StoredValues:
 
     def forget(self) -> None:
         """Begin the next transaction after a commit."""
-        vars(self).clear()
+        vars(self).clear()  # This drops the cached properties.
         self.is_used = self._has_flushed = False
         self._committed = {}
 
     def remember_committed_versions(self, states: Collection[_State], mappers: Iterable[Mapper[Any]]) -> None:
+        """Record the objects' version counters right after a commit, when none of them can be rolled back."""
         for mapper, group in group_by_mapper(states, filter(_name_counter, mappers)):
             name = _name_counter(mapper) or ""
             self._committed.update((state, state.dict.get(name)) for state in group)
@@ -75,7 +90,10 @@ class StoredValues:
             stored = state.dict | originals_of(state) | _list_former_documents(state)
             for name in stored.keys() - _list_columns(state.manager.mapper):
                 del stored[name]
-            if (earlier := self._before_write.setdefault(state, stored)) is not stored:
+            earlier = self._before_write.setdefault(state, stored)
+            if (
+                earlier is not stored
+            ):  # This is a second write, and the values from before the first one take precedence.
                 self._before_write[state] = stored | earlier
 
     def remember_former_rows(self, rows: Mapping[_State, dict[str, Any]]) -> None:
@@ -93,17 +111,21 @@ class StoredValues:
     def save_before_rollback(self, entities: Collection[Any], *, is_final: bool = True) -> None:
         """Keep the values that objects had when they were read, before a rollback expires them.
 
-        After a flush, the former contents of a relationship are no longer known, so it stays unloaded.
+        After a flush, the former contents of a relationship are no longer known, so it stays unloaded. `is_final` is
+        False if only a savepoint is rolled back.
         """
-        self.void_unconfirmed_versions(entities if is_final else ())
+        if is_final:
+            self.void_unconfirmed_versions(entities)
         for state in map(instance_state, entities):
             attributes = state.dict
             values = {name: attributes[name] for name in attributes.keys() & state.mapper.column_attrs.keys()}
             for link in list_loadable(state.mapper):
                 if link.key in attributes and not self._has_flushed:
                     values[link.key] = list_related(attributes, link) if link.uselist else attributes[link.key]
+            # Go back in time: first undo the pending assignments, and then the in-place changes and the flushed ones.
             values |= {name: value for name, value in originals_of(state).items() if name in values}
             values |= _list_former_documents(state) | self._before_write.pop(state, {})
+            # If an attribute was assigned without having been loaded, its history has only a marker such as `NO_VALUE`.
             known = {name: value for name, value in values.items() if not isinstance(value, LoaderCallableStatus)}
             self._before_rollback.setdefault(state, {}).update(known)
 
@@ -115,19 +137,28 @@ class StoredValues:
             names = (values.keys() - state.dict.keys()).difference(state.mapper.relationships.keys())
             for name in names:
                 value = values[name]
-                if isinstance(value, _FormerDocument) and (value := restore_value(value.form)) is NO_VALUE:
-                    continue
+                if isinstance(value, _FormerDocument):
+                    value = restore_value(value.form)
+                    if value is NO_VALUE:  # The fingerprint cannot be turned back into a value.
+                        continue
                 set_committed_value(entity, name, value)
             if documents := model_of(state.class_).documents:
                 record_documents(state, names.intersection(documents))
-        for entity, state, values in detached:  # A dict or a set reads the columns of its members.
+        # The relationships come last, because a dict or a set reads the columns of its members.
+        for entity, state, values in detached:
             for name in (values.keys() - state.dict.keys()).intersection(state.mapper.relationships.keys()):
                 set_committed_value(entity, name, values[name])
         self._before_rollback.clear()
 
     def confirm_version(self, state: _State, *, is_committed: bool) -> None:
-        if (name := _name_counter(state.manager.mapper)) and (is_committed or state not in self._confirmed):
-            self._confirmed[state] = state.dict.get(name) if is_committed else self._committed.get(state)
+        """Record the last version of an object that is known to be committed, because the object was just read."""
+        name = _name_counter(state.manager.mapper)
+        if not name:
+            return
+        if is_committed:
+            self._confirmed[state] = state.dict.get(name)
+        elif state not in self._confirmed:  # The read may show this transaction's own write.
+            self._confirmed[state] = self._committed.get(state)
 
     def list_detached(self) -> list[Any]:
         """Return the objects that have left the session with a version that a rollback may undo."""
@@ -140,16 +171,19 @@ class StoredValues:
     def void_unconfirmed_versions(self, entities: Iterable[Any]) -> None:
         """Give version 0 to the objects whose version is being rolled back, because another writer may get it next."""
         for state in map(instance_state, entities):
-            if (name := _name_counter(state.mapper)) and name in state.dict:
+            name = _name_counter(state.mapper)
+            if name and name in state.dict:
                 stored = self._before_write.get(state, {})
                 confirmed = self._confirmed.get(state, self._committed.get(state))
-                if stored.get(name, originals_of(state).get(name, state.dict[name])) != confirmed:
+                after_rollback = stored.get(name, originals_of(state).get(name, state.dict[name]))
+                if after_rollback != confirmed:
                     set_committed_value(state.obj(), name, 0)
                     stored.pop(name, None)
 
 
 @cache
 def _name_counter(mapper: Mapper[Any]) -> str | None:
+    """Return the name of a model's version attribute if it is SQLAlchemy's counter, and otherwise None."""
     if mapper.version_id_col is None or not (model := model_of(mapper.class_)).counts_versions:
         return None
     return preparer_of(model).columns.version

@@ -1,4 +1,12 @@
-"""Track what SQLAlchemy misses in a session: in-place JSON changes, and the rows that repositories write."""
+"""Track what SQLAlchemy misses in a session: in-place JSON changes, and the rows that repositories write.
+
+A *document* is a column value that can be changed in place: JSON, an array or an hstore. `node.data["key"] = 1`
+triggers no event, so the tracker compares each document with the fingerprint of its last read or write (see
+`mutation_tracking.py`). It then *flags* the changed attribute with `flag_modified`, and the flush writes it.
+
+A commit and an explicit `flush()` compare all documents. An autoflush compares only those on which its query may
+depend, because a loop of single-row reads would otherwise take quadratic time.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +82,7 @@ class SessionTracker:
     def __init__(self, session: Session) -> None:
         self._session = session
         self.has_documents = False
-        """Whether any object with a value that can be changed in place has been noted."""
+        """Whether any object with a document has been tracked."""
         self.mappers: set[Mapper[Any]] = set()
         """The models of the objects that the session has, or has had."""
         self._names: dict[type, tuple[str, ...]] = {}
@@ -95,6 +103,7 @@ class SessionTracker:
         """The scan for the objects of some classes, and under None, for all objects."""
         self._sharing = SharedValues()
         self._compares_all = True
+        """False inside `flushing_only`, where a flush compares only the documents of objects with other changes."""
         self._next_query: ORMExecuteState | None = None
         self._has_inexact_keys = False
         """Whether a query may build a second object for the row of a tracked one, because its key has another form."""
@@ -102,16 +111,22 @@ class SessionTracker:
     def track(self, entity: object, refreshed: Collection[str] | None = None) -> None:
         """Record an object's current JSON values, or only the `refreshed` ones, which must match the stored values."""
         state = instance_state(entity)
-        if (names := self._names.get(state.class_)) is None:
+        names = self._names.get(state.class_)
+        if names is None:
             names = self._add_model(state.mapper)
         if not names:
             return
-        documents = record_documents(state, names if refreshed is None else filter(refreshed.__contains__, names))
+        recorded = names if refreshed is None else filter(refreshed.__contains__, names)
+        documents = record_documents(state, recorded)
         if not documents:
             return
+        # A flat `MutableDict` reports its own changes, so most flushes need not compare it. An application that has not
+        # imported that extension has none.
         if self._reporting or MUTABLE_MODULE in sys.modules:
-            is_reporting = all(_reports_changes(value) for value, _ in documents.values())
-            (self._reporting.add if is_reporting else self._reporting.discard)(state)
+            if all(_reports_changes(value) for value, _ in documents.values()):
+                self._reporting.add(state)
+            else:
+                self._reporting.discard(state)
         self.has_documents = True
         self._kept[state] = entity
         self._sharing.unexplored.add(state)
@@ -147,7 +162,10 @@ class SessionTracker:
         return LABELS in state.dict or any(name in originals or not is_own(state, name) for name in names)
 
     def detect_inexact_keys(self, model: ModelInfo[Any], states: Iterable[_State]) -> None:
-        """Record the keys that the caller has given objects, which the server may return in another form."""
+        """Check whether the caller has given objects keys that the server may return in another form.
+
+        A UUID may have been given in upper case, for example. A later query then builds a second object for the row.
+        """
         if model.documents and not model.has_plain_key and not self._has_inexact_keys:
             self._has_inexact_keys = any(model.may_differ_from_stored(state.key) for state in states)
 
@@ -159,13 +177,13 @@ class SessionTracker:
         return names
 
     def track_attached(self, entity: object) -> None:
-        """Record an object from outside. The values that it has changed keep the fingerprints of their last read."""
+        """Track an object from outside. The values that it has changed keep the fingerprints of their last read."""
         state = instance_state(entity)
         self.detect_inexact_keys(model_of(state.class_), [state])
         self.track(entity, state.dict.keys() - originals_of(state).keys())
 
     def track_written(self, entity: object) -> None:
-        """Record an object that a flush has written, and untie its values from those that the caller may reuse."""
+        """Track an object that a flush has written, and untie its values from those that the caller may reuse."""
         state = instance_state(entity)
         copy_assigned_labels(entity)
         if state.manager.mapper in self.plain_mappers:
@@ -181,13 +199,16 @@ class SessionTracker:
         if not self.has_documents:
             return []
         changed = self._scan_objects(self._kept, self._scans[None])
+        # Drop the references, and keep the objects that survive. `changed` keeps those alive that a flush has to write.
         states = [*self._kept]
         self._kept.clear()
         if collects:
             gc.collect()
         entities = _get_objects(states)
-        self._kept.update(compress(zip(states, entities, strict=True), map(is_not, entities, repeat(None))))
-        self._reporting.intersection_update(self._kept.keys() if self._reporting else ())
+        is_alive = map(is_not, entities, repeat(None))
+        self._kept.update(compress(zip(states, entities, strict=True), is_alive))
+        if self._reporting:
+            self._reporting.intersection_update(self._kept.keys())
         self._commits_until_sweep = _COMMITS_PER_SWEEP
         if len(self._kept) < len(states):
             self._scans.clear()  # They refer to the values of the released objects.
@@ -217,7 +238,8 @@ class SessionTracker:
         return self._scan_objects([state for state in states if state.class_ in classes], self._scans[classes])
 
     def _scan_objects(self, states: Collection[_State], scan: DocumentScan) -> list[tuple[object, str]]:
-        suspects = {*(scan.list_suspects(states) if len(states) >= _MIN_SCANNED else states)}
+        candidates = scan.list_suspects(states) if len(states) >= _MIN_SCANNED else states
+        suspects = {*candidates}
         # The scan sees only the values that were read, and an edited object may have been assigned another.
         for state in get_modified(self._session):
             if not originals_of(state).keys().isdisjoint(get_documents(state)):
@@ -248,7 +270,8 @@ class SessionTracker:
         """Return the in-place JSON changes of objects whose rows a repository statement may read or write."""
         if len(self._reporting) == len(self._kept):
             return []
-        if (identities := list_identities(parameters)) is not None:
+        identities = list_identities(parameters)
+        if identities is not None:  # The statement names its rows, as `get` does, so only their objects matter.
             return [*self.changed_in_place(self._find_by_identities(statement, identities))]
         mappers = [mapper for mapper in self._list_mappers(statement) if mapper not in self.plain_mappers]
         if not mappers:
@@ -263,6 +286,7 @@ class SessionTracker:
     def _may_depend_on_documents(
         self, statement: Statement, mappers: list[Mapper[Any]], list_derived: ListDerivedColumns
     ) -> bool:
+        """Return False if a statement neither filters nor sorts by a column that flushing a document may change."""
         # A query for another class of the same table builds a second object, which must show the changes too.
         builds_others = self._has_inexact_keys or any(mapper is not statement.loaded_mapper for mapper in mappers)
         if builds_others or statement.compared_columns is None:
@@ -294,7 +318,8 @@ class SessionTracker:
 
     def wrap_autoflush(self, list_derived: ListDerivedColumns) -> AbstractContextManager[None]:
         """Check JSON values for in-place changes only if the next query may depend on them."""
-        query, self._next_query = self._next_query, None
+        query = self._next_query
+        self._next_query = None
         if not self.has_documents:
             return _NO_OP
         if query is None or not self._session.autoflush:
@@ -310,7 +335,8 @@ class SessionTracker:
 
     @contextmanager
     def _comparing_only_edited(self) -> Generator[None]:
-        compared_all, self._compares_all = self._compares_all, False
+        compared_all = self._compares_all
+        self._compares_all = False
         try:
             yield
         finally:
@@ -318,6 +344,7 @@ class SessionTracker:
 
     def flag_ahead_of_flush(self) -> None:
         """Flag the in-place changes. A flush marks the values of dirty objects as saved, so those always count."""
+        # Compare the edited objects here, apart from those that `find_silent_changes` covers below.
         remaining: Container[_State] = self._reporting if self._compares_all else self._kept
         if edited := [state for state in get_modified(self._session) if state in remaining]:
             flag_all(self._scan_objects(edited, DocumentScan()))
@@ -351,17 +378,21 @@ class SessionTracker:
         if identities is not None:
             return self._find_by_identities(statement, identities)
         classes = self._identity_classes(statement)
+        if not classes:
+            return []
         may_write = statement.may_write
-        stored = self._session.identity_map.keys() if classes else ()
-        keys = (key for model, key, _ in stored if model in classes and (not may_write or may_write(parameters, key)))
-        return self._find_by_identities(statement, list(keys))
+        stored = self._session.identity_map.keys()
+        keys = [key for model, key, _ in stored if model in classes and (not may_write or may_write(parameters, key))]
+        return self._find_by_identities(statement, keys)
 
     def has_loaded(self, mapper: Mapper[Any]) -> bool:
         """Return whether the session may have an object of this model, or of its base classes or subclasses."""
         return any(map(mapper.common_parent, self.mappers))
 
     def _find_by_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
-        classes = self._identity_classes(statement) if identities else ()
+        if not identities:
+            return []
+        classes = self._identity_classes(statement)
         stored: Any = self._session.identity_map
         entities = (stored.get((model, identity, None)) for model in classes for identity in identities)
         return [entity for entity in entities if entity is not None]
@@ -374,7 +405,7 @@ class SessionTracker:
         return [mapper for mapper in self.mappers if not statement.tables.isdisjoint(list_table_names(mapper))]
 
     def refresh_or_expunge(self, entities: Collection[Any]) -> None:
-        """Reload the objects' columns, and expunge objects whose rows have been deleted."""
+        """Refresh all columns of these objects, even those with a pending change. Expunge those whose rows are gone."""
         for deleted in load_columns(self._session, entities, list_current_columns):
             expunge_alone(self._session, deleted)
 
@@ -400,7 +431,7 @@ def _reports_changes(value: Any) -> bool:
 
 @cache
 def _watch_mutable_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
-    """Return the attributes that can be changed in place, and listen for their reloading, which replaces the values."""
+    """Return the attributes that can be changed in place, and listen for their refresh, which replaces the values."""
     names = tuple(
         attribute.key
         for attribute in mapper.column_attrs
@@ -414,5 +445,6 @@ def _watch_mutable_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
 
 
 def flag_all(changes: Iterable[tuple[object, str]]) -> None:
+    """Make SQLAlchemy treat these in-place changes like assignments."""
     for entity, name in changes:
         flag_modified(entity, name)

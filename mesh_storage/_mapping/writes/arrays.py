@@ -35,7 +35,8 @@ def insert(model: ModelInfo[Any], entities: Sequence[Any], *, skips_existing: bo
     rows = [*map(instance_dict, entities)]
     keyless = [instance_state(entity) for entity in entities if entity.__dict__.get("id") is None]
     prefix = model.columns["id"].info.get("prefix", "mesh")
-    ids = new_ids(prefix, len(keyless)) if len(keyless) >= _MIN_CONSECUTIVE_IDS else [new_id(prefix) for _ in keyless]
+    are_many = len(keyless) >= _MIN_CONSECUTIVE_IDS
+    ids = new_ids(prefix, len(keyless)) if are_many else [new_id(prefix) for _ in keyless]
     for state, new in zip(keyless, ids, strict=True):
         set_generated(state, "id", new)
     columns = preparer_of(model).columns

@@ -77,6 +77,7 @@ class FlushPlan:
         """Yield the writes that can travel together. The caller must execute and fill each list before the next."""
         writes: list[Write] = []
         for changes in self._ordered:
+            # A child needs the key that its new parent's INSERT returns, so the earlier writes have to be sent first.
             if writes and any(link.parent.key is None for link in changes.links):
                 yield writes
                 writes = []
@@ -128,7 +129,7 @@ class FlushPlan:
             raise _NotPlainError
         if changed:
             changes.updates.append(Change(state.identity or (), state.dict, changed))
-        if len(changed) < len(originals_of(state)):
+        if len(changed) < len(originals_of(state)):  # Not every edit has changed a column.
             self._add_relationships(state, plain)
 
     def _add_new(self, state: _State) -> None:
@@ -140,9 +141,9 @@ class FlushPlan:
 
     def _add_deleted(self, state: _State) -> None:
         changes = self._admit(state)
-        if not changes.plain.deletes_alone(state) or not originals_of(state).keys().isdisjoint(
-            changes.plain.model.keys
-        ):
+        plain = changes.plain
+        # The deletion has to cascade or unlink children, or the caller has also changed the object's key.
+        if not plain.deletes_alone(state) or not originals_of(state).keys().isdisjoint(plain.model.keys):
             raise _NotPlainError
         changes.deletions.append(Change(state.identity or (), state.dict))
 
@@ -204,10 +205,10 @@ class FlushPlan:
         # SQLAlchemy sorts single objects, and not models, if related objects are deleted or form a tree.
         if order is None or (self._deleted and order.are_related):
             raise _NotPlainError
-        if order.recursive and any(
-            not order.recursive.isdisjoint((*state.dict, *originals_of(state))) for state in states
-        ):
-            raise _NotPlainError
+        if order.recursive:
+            for state in states:
+                if not order.recursive.isdisjoint((*state.dict, *originals_of(state))):
+                    raise _NotPlainError
         return [self._by_mapper[mapper] for mapper in order.mappers]
 
 
@@ -272,7 +273,10 @@ def _has_undeclared_parent(child: Mapper[Any], parents: dict[Mapper[Any], set[Ma
 @lru_cache(1000)
 def _list_copied(link: RelationshipProperty[Any]) -> list[tuple[str, str]]:
     """Return the attributes of the child that a flush copies from the parent, each with that of the parent."""
-    parent, child = (link.parent, link.mapper) if link.direction is ONETOMANY else (link.mapper, link.parent)
+    if link.direction is ONETOMANY:
+        parent, child = link.parent, link.mapper
+    else:
+        parent, child = link.mapper, link.parent
     return [
         (child.get_property_by_column(target).key, parent.get_property_by_column(source).key)
         for source, target in link.synchronize_pairs

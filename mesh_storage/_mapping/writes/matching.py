@@ -72,7 +72,7 @@ class Put:
         return True
 
     def compare_with_stored(self) -> list[Values]:
-        """Note the changes for `plan_changes`, and return the stored rows that have any."""
+        """Record the changes for `plan_changes`, and return the stored rows that have any."""
         for number, replaced in self._replaced.items():
             if changed := find_changes(self._plain.model, replaced, self.stored[number]):
                 self._changed[number] = changed
@@ -81,7 +81,7 @@ class Put:
     def plan_changes(self, locked: dict[int, Values]) -> list[Change] | None:
         """Return the updates, given the differing rows as they are under a lock, or None if a flush has to finish."""
         model = self._plain.model
-        if len(locked) < len(self._changed):
+        if len(locked) < len(self._changed):  # Another transaction has deleted a row since the search.
             return None
         changes: list[Change] = []
         for position, (number, found) in enumerate(self._changed.items()):
@@ -101,12 +101,11 @@ def can_match(plain: PlainModel, by: Names, rows: list[Values]) -> bool:
     """Return whether each object has a whole key `by`, and whether all or none of them have a primary key."""
     model = plain.model
     columns = plain.columns
-    # An array of an enum takes its type from a reference to the table. A deferred key needs advisory locks.
-    if (
-        plain.has_fetched_columns
-        or columns.deferred.intersection(by)
-        or any(_is_enum(model, name) for name in (*by, *model.keys))
-    ):
+    # A deferred key needs the advisory locks of the flush path.
+    if plain.has_fetched_columns or columns.deferred.intersection(by):
+        return False
+    # An array of an enum takes its type from a reference to the table.
+    if any(_is_enum(model, name) for name in (*by, *model.keys)):
         return False
     if any(row.get(name) is None for name in by for row in rows):
         return False

@@ -56,11 +56,12 @@ class Write(Batch):
         for parameter, defaults in self._generated.items():
             check_time_zones(parameter.column, defaults)
         values = {parameter: values_of(parameter.attribute or "", rows) for parameter in compiled.assigned}
+        # The WHERE clause compares the columns of the key, and then perhaps the version.
         for position, parameter in enumerate(compiled.conditions):
-            is_key = position < len(keys[0])
-            values[parameter] = (
-                [key[position] for key in keys] if is_key else values_of(parameter.attribute or "", rows)
-            )
+            if position < len(keys[0]):
+                values[parameter] = [key[position] for key in keys]
+            else:
+                values[parameter] = values_of(parameter.attribute or "", rows)
         if compiled.version is not None:
             former = values[compiled.conditions[-1]] if keys else repeat(None, len(rows))
             generate: Any = compiled.model.mapper.version_id_generator
@@ -170,12 +171,13 @@ def bind_inserts(plain: PlainModel, rows: list[Values]) -> list[InsertWrite]:
     """Return the writes that insert the rows in this order. Consecutive rows that use the same defaults share one."""
     if len(rows) == 1:
         return [InsertWrite(compile_insert(plain, plain.list_inserted(rows[0]), is_for_many=False), rows)]
-    flags = [
-        [name in row for row in rows]
-        if name in plain.storing_none
-        else map(is_not, values_of(name, rows), repeat(None))
-        for name in plain.defaulted
-    ]
+    # For each column with a default, list which rows have their own value. Rows with equal flags have the same SQL.
+    flags: list[Iterable[bool]] = []
+    for name in plain.defaulted:
+        if name in plain.storing_none:
+            flags.append([name in row for row in rows])
+        else:
+            flags.append(map(is_not, values_of(name, rows), repeat(None)))
     writes: list[InsertWrite] = []
     for _, pairs in groupby(zip(zip(*flags, strict=True), rows, strict=True), itemgetter(0)):
         group = [*map(itemgetter(1), pairs)]

@@ -73,6 +73,8 @@ class AsyncArrayWriter[M]:
             if (row := found.get(number)) is None:
                 new.append(number)
                 continue
+            # The object has another id than its row, or a version to compare. `flush_writer.py` has the rules for
+            # those.
             if vars(entity).get("id") not in (None, row[0]) or preparer.find_expected_version(entity) is not None:
                 return None
             values = preparer.replaced_values(entity)
@@ -86,17 +88,22 @@ class AsyncArrayWriter[M]:
             vars(entities[number]).update(keys[number])
         added = [entities[number] for number in new]
         updates = [arrays.update(model, by, sorted(rows, key=_get_id)) for rows in changed.values()]
-        written = await self._write([arrays.insert(model, added, skips_existing=True)] if added else [])
+        inserts = [arrays.insert(model, added, skips_existing=True)] if added else []
+        written = await self._write(inserts)
         stale = await self._lock(found, [*chain(*changed.values())], needs_order=len(updates) > 1)
         written |= await self._write(updates)
+        # Another transaction has inserted or deleted one of the rows since the search.
         if len(written) < len(added) + sum(map(len, changed.values())):
             return None
+        # Look up each object's final row by its id. An unchanged object keeps the row that the search has found.
         rows = [found.get(number) or (vars(entity)["id"],) for number, entity in enumerate(entities)]
         rows = [written.get(row[0], row) for row in rows]
         self._fill(entities, rows, found)
         for entity, names in zip(entities, omitted, strict=True):
             record_omitted(instance_state(entity), names)
-        return self._join_session(entities, rows, found, stale) if self._has_session() else entities
+        if self._has_session():
+            return self._join_session(entities, rows, found, stale)
+        return entities
 
     async def _lock(self, found: dict[int, Row], changed: list[dict[str, Any]], *, needs_order: bool) -> StaleVersions:
         """Lock the rows to update, if necessary, and return the stale versions of the session's objects."""

@@ -1,7 +1,7 @@
 """Execute `add`, `put` and `update` of any object with the flush of `uow.session`."""
 
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -113,6 +113,7 @@ class AsyncFlushWriter[M]:
                 arguments.show_results()
 
     async def _update_object(self, entity: M, *, is_precompiled: bool) -> M:
+        """Lock the object's row, compare its version, and write the changes."""
         model = model_of(entity.__class__)
         preparer = preparer_of(model)
         state = instance_state(entity)
@@ -144,13 +145,16 @@ class AsyncFlushWriter[M]:
             return await self._write(lambda session: self._update(session, entity, row, expected))
 
     def _update(self, session: AsyncJoinedSession, entity: M, row: dict[str, Any], expected: object) -> M:
+        """Write an object's changes to `row`, which is locked. `expected` is the version that the object relies on."""
         model = model_of(entity.__class__)
         state = instance_state(entity)
         columns = preparer_of(model).columns
+        # The object was constructed, or has lost its version. Treat it like an argument of `put`, and write all values
+        # that differ from the row.
         if not state.has_identity or (state.detached and columns.version is not None and expected is None):
             return self._replace(session, [(entity, row)])[0]
         has_assigned_version = columns.version in originals_of(state)
-        if columns.version in columns.fixed and state.dict.get(columns.version) == expected is not None:
+        if columns.version in columns.fixed and expected is not None and state.dict.get(columns.version) == expected:
             set_committed_value(entity, columns.version, expected)
         if not state.persistent:
             _flag_untracked_documents(entity, row)
@@ -165,6 +169,7 @@ class AsyncFlushWriter[M]:
         for name in differing.keys() & originals_of(state).keys() & columns.writable:
             if state not in session.outdated.columns and not state.attrs[name].history.has_changes():
                 flag_modified(entity, name)  # The caller has assigned the value that it had read.
+        # Another client has changed a column that this write leaves alone, so the result has to show the row's value.
         is_outdated = not differing.keys() <= originals_of(state).keys()
         stored: M = session.write([entity])[0]
         if is_outdated:
@@ -204,9 +209,15 @@ class AsyncFlushWriter[M]:
             await self._write(write)
 
     async def _put(self, pending: list[M], by: Names, stored: dict[int, M], *, nulls_count: bool) -> None:
+        """Insert or update the objects, and record the session's object for each updated one in `stored`.
+
+        Another transaction may insert or delete one of the rows after the search. The call then searches again.
+        """
+
         def replace(session: AsyncJoinedSession, added: Sequence[M] = ()) -> None:
             with session.no_autoflush:
-                locked, deleted[:] = lock_differing(session, existing)
+                locked, gone = lock_differing(session, existing)
+                deleted[:] = gone
             joined = self._replace(session, locked, added)
             stored.update(zip((id(entity) for entity, _ in locked), joined, strict=True))
 
@@ -224,12 +235,15 @@ class AsyncFlushWriter[M]:
             new, existing = await self._write(partial(self._match, entities=pending, by=by, nulls_count=nulls_count))
             # Inserting first avoids deadlocks, but a child that moves between the objects needs a single flush.
             is_linked = bool(new and existing) and not all(map(self._model.has_only_columns, map(vars, pending)))
-            if new and not await self._try_insert(insert, pending if is_linked else new, may_fail=attempts_left > 0):
-                continue
+            if new:
+                inserted = pending if is_linked else new
+                if not await self._try_insert(insert, inserted, may_fail=attempts_left > 0):
+                    continue
             if existing and not is_linked:
                 await self._write(replace)
-            if not (pending := deleted):
+            if not deleted:
                 return
+            pending = deleted
         message = f"a {self._model.name} was repeatedly deleted by another transaction during put; retry"
         raise self._transaction.fail(ConflictError(message, retryable=True))
 
@@ -242,6 +256,7 @@ class AsyncFlushWriter[M]:
         while True:
             with session.no_autoflush:  # An autoflush would compare the JSON values of all objects.
                 new, existing = match_rows(session, entities, by, nulls_count=nulls_count)
+            # The session's objects for these rows may have in-place changes. If the flush writes any, search again.
             known = (session.identity_map.get(get_row_key(*pair)) for pair in existing)
             writes_before = connection.session_writes
             session.flusher.flush_with([entity for entity in known if entity is not None])
@@ -252,10 +267,14 @@ class AsyncFlushWriter[M]:
         self, insert: Callable[[AsyncJoinedSession], None], entities: list[M], *, may_fail: bool
     ) -> bool:
         """Call `insert`, and return False if another transaction has inserted one of the keys first."""
-        with suppress(*[AlreadyExistsError] * may_fail):
+        try:
             async with savepoint(self._transaction, is_callers=False):
                 with self._undoing_rejection(entities):
                     await self._write(insert)
+        except AlreadyExistsError:
+            if not may_fail:
+                raise
+        else:
             return True
         if self._transaction.failure is None:
             return False
@@ -277,11 +296,13 @@ class AsyncFlushWriter[M]:
             for state in constructed:
                 writing.replace_single_children(session, state)
         joined = session.write([*entities, *added])[: len(entities)]
-        if wanted := {
+        # The collections of a constructed object replace the stored ones, so load those and remove the other members.
+        wanted = {
             (instance_state(own), link): members
             for own, collections in zip(joined, assigned, strict=True)
             for link, members in collections
-        }:
+        }
+        if wanted:
             session.outdated.reload_relationships(dict.fromkeys(wanted, WHOLE))
             for pair in wanted:
                 record_filter(pair, WHOLE)
@@ -322,8 +343,11 @@ class AsyncFlushWriter[M]:
     def _reject_new_keys(self, entities: Iterable[Any]) -> None:
         """Refuse stored objects whose key was changed. The caller wants a copy, not a new key for the row."""
         for state in map(instance_state, entities):
-            assigned = originals_of(state).keys() & self._model.keys if state.has_identity else ()
-            if moved := [name for name in assigned if state.attrs[name].history.deleted]:
+            if not state.has_identity:
+                continue
+            assigned = originals_of(state).keys() & self._model.keys
+            moved = [name for name in assigned if state.attrs[name].history.deleted]
+            if moved:
                 field = f"{self._model.name}.{min(moved)}"
                 raise InvalidInputError(
                     f"{field} was changed, but identifies the row. To copy the row, add a new {self._model.name}",
@@ -353,9 +377,8 @@ def _flag_untracked_documents(entity: Any, row: dict[str, Any]) -> None:
     model = model_of(entity.__class__)
     state = instance_state(entity)
     untracked = {*model.documents} - mutation_tracking.get_documents(state).keys() - originals_of(state).keys()
-    for name in find_differences(
-        model, {name: state.dict[name] for name in untracked if state.dict.get(name) is not None}, row
-    ):
+    values = {name: state.dict[name] for name in untracked if state.dict.get(name) is not None}
+    for name in find_differences(model, values, row):
         if model.mapper.version_id_col is None:
             raise ConflictError(
                 f"{model.name}.{name} differs from its row, and this library has not read the object, so it cannot "

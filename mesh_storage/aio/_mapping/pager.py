@@ -33,7 +33,10 @@ class AsyncPager[M]:
         place = None if after is None or isinstance(after, StreamCursor) else listing.after(after)
         reader = self._choose_reader(self._load)
         rows, entities = await reader.select_batch(listing, self._load, place, limit + 1, limit)
-        return Page([*entities], listing.cursor(listing.place(rows[limit - 1])) if len(rows) > limit else None)
+        # The query has asked for one more row, which tells whether another page follows.
+        if len(rows) <= limit:
+            return Page([*entities], None)
+        return Page([*entities], listing.cursor(listing.place(rows[limit - 1])))
 
     async def stream(self, size: int) -> AsyncGenerator[M]:
         """Yield each object once, even if the caller changes the values by which they are sorted."""
@@ -75,4 +78,5 @@ class AsyncPager[M]:
         order = [ranks.get(batch.place(row)[: len(listing.model.keys)], size) for row in rows]
         ranked = sorted(zip(order, entities, strict=True), key=itemgetter(0))
         end = start + size
-        return [entity for _, entity in ranked], StreamCursor(keys, end) if end < len(keys) else None
+        next_cursor = StreamCursor(keys, end) if end < len(keys) else None
+        return [entity for _, entity in ranked], next_cursor

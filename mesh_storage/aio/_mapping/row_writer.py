@@ -71,7 +71,10 @@ class AsyncRowWriter[M]:
     async def add(self, entities: list[M]) -> list[M] | None:
         states = [*map(instance_state, entities)]
         rows = [*map(instance_dict, entities)]
-        if not self._admit(entities, states, rows) or (writes := self._bind_inserts(rows)) is None:
+        if not self._admit(entities, states, rows):
+            return None
+        writes = self._bind_inserts(rows)
+        if writes is None:
             return None
         omitted = self._preparer.list_all_omitted(states, rows)
         self._transaction.objects.restore_all_on_rollback(states, are_inserted=True)
@@ -96,7 +99,7 @@ class AsyncRowWriter[M]:
             return None
         keys = matching.encode_keys(model, by, given)
         order = matching.describe_keys(model, by, keys)
-        if len({*order}) < len(order):
+        if len({*order}) < len(order):  # Two objects have the same key, which the flush path reports.
             return None
         is_first_statement = not self._has_session() and self._transaction.is_idle()
         stored = await self._search(by, keys, given, locks=False)
@@ -105,7 +108,8 @@ class AsyncRowWriter[M]:
         if stored and (await self._may_return_stale_values() or await self._has_other_rows(by, given, stored)):
             return None
         put = matching.Put(self._plain, states, given, stored, order)
-        if (inserts := self._bind_inserts(put.list_new_rows())) is None or not put.has_valid_json():
+        inserts = self._bind_inserts(put.list_new_rows())
+        if inserts is None or not put.has_valid_json():
             return None
         has_inserted = False
         try:
@@ -154,7 +158,9 @@ class AsyncRowWriter[M]:
         plain = self._plain
         held = self._find_held(key, given)
         states = {instance_state(entity) for entity in (held, given) if entity is not None}
-        if not (all(map(self._is_deleted_alone, states)) if states else plain.deletes_alone(None)):
+        # A deletion that has to cascade, unlink a child or compare an outdated object needs a flush.
+        is_alone = all(map(self._is_deleted_alone, states)) if states else plain.deletes_alone(None)
+        if not is_alone:
             return None
         if not may_bypass_session(transaction, model, READS) or (held is None and self._may_hold_other_form()):
             return None
@@ -163,10 +169,14 @@ class AsyncRowWriter[M]:
         query, parameters = model.find_locked(True).bound(parameters)
         lock = Batch(query, [query.numbered.values(parameters)])
         deletion = DeleteWrite(plain, [Change(tuple(key), expected)], compares_version=version is not None)
-        # A DELETE without a row still fires statement-level triggers. The row of a held object is rarely gone.
-        await (self._send([lock]) if held is None else self._send_writes([lock, deletion]))
+        # A DELETE without a row still fires statement-level triggers, so it waits until the lock has found the row. The
+        # row of a held object is rarely gone, so its DELETE shares the round trip.
+        if held is None:
+            await self._send([lock])
+        else:
+            await self._send_writes([lock, deletion])
         rows = model.read(lock.results[0])
-        if not deletion.row_count:
+        if not deletion.row_count:  # The DELETE has not been sent yet, or has matched no row.
             if not rows:
                 return False
             if version is not None and rows[0][[*model.columns].index(version)] != expected[version]:
@@ -179,6 +189,7 @@ class AsyncRowWriter[M]:
         return True
 
     def _admit(self, entities: list[M], states: list[_State], rows: list[Values]) -> bool:
+        """Return whether all objects are constructed ones with valid values, which this writer can insert."""
         if not new_objects.are_constructed(self._model, states, rows):
             return False
         self._preparer.unset_omitted(entities)
@@ -250,7 +261,8 @@ class AsyncRowWriter[M]:
         """Leave the session as a failed flush does, so that no edit before the rollback is taken for a new one."""
         transaction = self._transaction
         is_active = self._has_session() and transaction.state is OPEN and session_of(transaction).is_active
-        if is_active and (failure := transaction.failure) is not None:
+        failure = transaction.failure
+        if is_active and failure is not None:
             with suppress(*DRIVER_ERRORS):  # The server rolls back the transaction of a lost connection.
                 await call_sqlalchemy(abort_flush, session_of(transaction))
             transaction.fail(failure)
@@ -281,8 +293,10 @@ class AsyncRowWriter[M]:
         batch = Batch(query, [query.numbered.values(parameters)])
         await self._send([batch], given)
         rows = model.read(batch.results[0])
+        # The last column is the position of the row's key, counted from 1.
         stored = {row[-1] - 1: dict(zip(model.columns, row, strict=False)) for row in rows}
-        return stored if len({*matching.list_keys(model, [*stored.values()])}) == len(rows) else None
+        distinct = {*matching.list_keys(model, [*stored.values()])}
+        return stored if len(distinct) == len(rows) else None
 
     async def _has_other_rows(self, by: Names, given: list[Values], stored: dict[int, Values]) -> bool:
         """Return whether the primary key of an object belongs to another row than the one that `by` has matched."""
@@ -380,21 +394,25 @@ class AsyncRowWriter[M]:
         return session_of(self._transaction).json_tracker.has_loaded(self._model.mapper)
 
     def _find_held(self, key: Sequence[Any], given: M | None) -> M | None:
+        """Return the session's object for the row that is about to be deleted, if it has one."""
         if self._transaction.session is None:
             return None
         identity = None if given is None else instance_state(given).key
         identity = identity or self._model.mapper.identity_key_from_primary_key(tuple(key))
-        return session_of(self._transaction).identity_map.get(identity) if isinstance(key[0], Hashable) else None
+        if not isinstance(key[0], Hashable):
+            return None
+        return session_of(self._transaction).identity_map.get(identity)
 
     def _is_deleted_alone(self, state: _State) -> bool:
+        """Return whether a flush would send nothing but the DELETE of this object's row."""
         if state.class_ is not self._model.model or state.key is None or not self._plain.deletes_alone(state):
             return False
         session = None if self._transaction.session is None else session_of(self._transaction)
         if session is None or state.session_id != session.hash_key:
             return not state.modified
         # The parent of an object that was read before a commit may have changed, which a flush checks.
-        is_outdated = state in session.outdated.unverified
-        return not (is_outdated or state.was_deleted or (self._model.documents and changed_since_read(state)))
+        is_unverified = state in session.outdated.unverified
+        return not (is_unverified or state.was_deleted or (self._model.documents and changed_since_read(state)))
 
     def _has_session(self) -> bool:
         return self._transaction.objects.is_callers or self._transaction.session is not None

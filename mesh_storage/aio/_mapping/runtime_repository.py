@@ -21,7 +21,9 @@ _NO_LIMIT = 2**31 - 2
 
 
 def _check_limit(limit: int | None) -> int:
-    return _NO_LIMIT if limit is None else min(_NO_LIMIT, validation.integer("limit", limit, 0, 2**31 - 1))
+    if limit is None:
+        return _NO_LIMIT
+    return min(_NO_LIMIT, validation.integer("limit", limit, 0, 2**31 - 1))
 
 
 class AsyncPaginator[T]:
@@ -165,7 +167,9 @@ class AsyncKeyedRepository[M: Base](AsyncRepository[M]):
         With `total=True`, `Page.total` is the number of entries on all pages.
         """
         page = await self._by_key().page(after, limit)
-        return replace(page, total=await self.count()) if validation.flag("total", total) else page
+        if validation.flag("total", total):
+            return replace(page, total=await self.count())
+        return page
 
     @reads
     def stream(self, *, batch_size: int = 1000) -> AsyncGenerator[M]:

@@ -88,8 +88,10 @@ def naming_field(
     transaction: AsyncTransaction, model: ModelInfo[Any], rows: Iterable[Mapping[str, Any]]
 ) -> AbstractContextManager[None]:
     """Let the error name the attribute if the server or a column's type rejects one of these values."""
+    if model.is_binary:  # Python has already validated every column of the library's own models.
+        return _NO_OP
     # A failed flush expires the objects, so their values are copied.
-    return _NO_OP if model.is_binary else _naming_field(transaction, model, [*map(dict[str, Any], rows)])
+    return _naming_field(transaction, model, [*map(dict[str, Any], rows)])
 
 
 @contextmanager
@@ -97,9 +99,12 @@ def _naming_field(transaction: AsyncTransaction, model: ModelInfo[Any], rows: li
     try:
         yield
     except MeshStorageError as error:
-        if (named := _with_field(error, model, rows)) is None:
+        named = _with_field(error, model, rows)
+        if named is None:
             raise
-        raise transaction.fail(named) if transaction.has_failed() else named from error.__cause__
+        if transaction.has_failed():  # Later statements then report the more specific error too.
+            transaction.fail(named)
+        raise named from error.__cause__
 
 
 class AsyncSessionCalls[M]:
@@ -170,7 +175,9 @@ class AsyncSessionCalls[M]:
             if is_own:
                 check_parents(session, session.outdated, given)
             expected = None if given is None else preparer.find_expected_version(given)
-            with session.outdated.keeping_versions():  # A rejected deletion must not renew the session's object.
+            # The locking read refreshes the session's object. If the deletion is then rejected, that object must keep
+            # its stale version.
+            with session.outdated.keeping_versions():
                 return delete_row(session, expected)
 
         def delete_row(session: AsyncJoinedSession, expected: object) -> bool:
@@ -220,6 +227,8 @@ class AsyncSessionCalls[M]:
             with session.outdated.keeping_versions():
                 stale = session.session_rows.lock_matching(model, criteria)
                 count = bulk.update_many(session, model, criteria, values, written)
+                # The server may have returned a key in another form than the session's, so refresh all such objects
+                # too.
                 if written and not model.has_plain_key:
                     written.update(filter(model.may_differ_from_stored, session.identity_map.keys()))
                 session.session_rows.refresh_written_keys(written or (), stale)
@@ -360,7 +369,7 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
         session = session_of(self._transaction)
         outdated = session.outdated
         entities = [*self._build(self._model, rows, for_update)]
-        if not load and not outdated.relationships:
+        if not load and not outdated.relationships:  # Most reads end here, because `_build` has refreshed the columns.
             return entities
         states = {*map(instance_state, entities)}
         requested = [(state, link) for state in states for link in load]
@@ -403,6 +412,8 @@ def _with_field(
     unquoted = QUOTED.sub("", diag.message_primary or "")
     words = {diag.datatype_name, *re.findall(r"\w+", unquoted), (diag.source_file or "").removesuffix(".c")}
 
+    # A column is the likelier cause if its value contains the quoted text, if the error names its type, and if its
+    # value is exactly that text, in this order.
     def evidence(name: str) -> tuple[bool, bool, bool]:
         text = quoted[0][1:-1] if quoted else None
         contains_text = text is not None and any(text in value for value in sent[name])

@@ -75,7 +75,9 @@ async def local_settings(connection: AsyncServerConnection, pooler: Pooler | Non
     """Return the SET LOCAL statements to send after BEGIN."""
     deadline = connection.deadline
     if pooler is not None:
-        return pooler.parameters, *(() if deadline is None else _limits(deadline, pooler.idle_ms, None))
+        if deadline is None:
+            return (pooler.parameters,)
+        return pooler.parameters, *_limits(deadline, pooler.idle_ms, None)
     if deadline is None:
         return ()
     if connection.limits is None:
@@ -87,7 +89,8 @@ async def local_settings(connection: AsyncServerConnection, pooler: Pooler | Non
 
 async def begin_through(pooler: Pooler, connection: AsyncServerConnection, statements: tuple[bytes, ...]) -> None:
     """Begin a transaction through a pooler. Server-side timeouts do not cover the wait for a server connection."""
-    usual, connection.response_timeout = connection.response_timeout, pooler.wait_s
+    usual = connection.response_timeout
+    connection.response_timeout = pooler.wait_s
     started = now()
     try:
         await connection.command(b"; ".join(statements))
@@ -111,8 +114,10 @@ def _limits(deadline: float, idle_ms: int, transaction_ms: int | None) -> tuple[
     Stricter limits set by an operator are kept.
     """
     limit = max(1, min(math.ceil((deadline - now()) * 1000) + _CALLER_GRACE_MS, _MAX_TIMEOUT_MS))
-    if transaction_ms is None:
-        return () if 0 < idle_ms <= limit else (b"SET LOCAL idle_in_transaction_session_timeout = %d" % limit,)
+    if transaction_ms is None:  # Before PostgreSQL 17, or behind a pooler, only the idle time is limited.
+        if 0 < idle_ms <= limit:
+            return ()
+        return (b"SET LOCAL idle_in_transaction_session_timeout = %d" % limit,)
     if 0 < transaction_ms <= limit:
         return ()
     # Changing `transaction_timeout` does not affect a timer that is already running, so stop the timer first by setting
@@ -255,7 +260,7 @@ class AsyncCheckout[TransactionT]:
                 raise translate(error) from error
             connection.deadline = deadline
             self.options = self.options.with_execution_options(events.sqlalchemy.get_execution_options())
-            if connection.pgconn.transaction_status != IDLE:
+            if connection.pgconn.transaction_status != IDLE:  # A listener has left its SQL uncommitted.
                 self.begin_mode = WITH_CHECKOUT
         if listeners.on_transaction or self.begin_mode is WITH_CHECKOUT or listeners.by_event["engine_connect"]:
             self.require_begin(WITH_EVENTS)
@@ -273,13 +278,17 @@ class AsyncCheckout[TransactionT]:
         return ()
 
     async def begin_with_events(self) -> None:
+        """Begin the transaction on the server and in SQLAlchemy, whose listeners may then execute SQL in it."""
         connection = self.connection
         pooler = self.pool.pooler
         if self.begin_mode is WITH_CHECKOUT and connection.pgconn.transaction_status == IDLE:
             await call_sqlalchemy(connection.events.check_out_again, await self.build_begin_sql())
         if connection.pgconn.transaction_status == IDLE:
             begin = await self.build_begin_sql()
-            await (connection.command(begin) if pooler is None else begin_through(pooler, connection, (begin,)))
+            if pooler is None:
+                await connection.command(begin)
+            else:
+                await begin_through(pooler, connection, (begin,))
         if not connection.sqlalchemy.in_transaction():
             await call_sqlalchemy(connection.events.begin)
 
@@ -295,12 +304,10 @@ class AsyncCheckout[TransactionT]:
         connection.is_shared = True
         wrapper = connection.sqlalchemy
         if not connection.begin or not wrapper.in_transaction():
-            if (
-                self.options.read_only
-                and self.begin_mode is AUTOCOMMIT
-                and connection.pgconn.transaction_status != IDLE
-            ):
-                await connection.command(b"SET TRANSACTION READ ONLY")  # A listener's SQL has begun the transaction.
+            # A read without BEGIN is in a transaction only if a listener's SQL has begun one.
+            is_plain_read = self.options.read_only and self.begin_mode is AUTOCOMMIT
+            if is_plain_read and connection.pgconn.transaction_status != IDLE:
+                await connection.command(b"SET TRANSACTION READ ONLY")
             await begin()
             connection.begin = await self.build_begin_sql()
             if not wrapper.in_transaction():

@@ -13,8 +13,10 @@ def release_if_clean(transaction: AsyncTransaction) -> None:
     """Give up the connection if it needs no cleanup. Otherwise, the state stays `OPEN` until `close`."""
     objects = transaction.objects
     is_unfinished = objects.has_scopes and transaction.commits.progress is not FINISHED
+    # Without a successful last commit, `close` has to restore the objects from outside. Work that may be retried always
+    # needs that step, because it may have edited such objects.
     if is_unfinished and (objects.is_attempt or objects.scopes.has_snapshots):
-        return  # The work may have edited objects from outside, or its COMMIT has failed. `close` restores them.
+        return
     if transaction.is_reusable() and not transaction.checkout.connection.events.needs_checkin:
         transaction.mark_released()
 
@@ -46,6 +48,8 @@ async def close(transaction: AsyncTransaction) -> bool:
     is_exclusive = not transaction.busy.locked()  # By mistake, another thread or task may still use the connection.
     with connection.grace():
         try:
+            # Unless the last commit has succeeded, roll back. `detach` comes first, so that the objects which were only
+            # read keep their values.
             if is_exclusive and transaction.commits.progress is not FINISHED:
                 if session is not None:
                     await call_sqlalchemy(session.lifecycle.detach)
@@ -58,6 +62,7 @@ async def close(transaction: AsyncTransaction) -> bool:
             _release_references(transaction)
         if is_exclusive and transaction.is_idle():
             await connection.unshare(is_changed=transaction.needs_reset())
+        # Test the connection again, because a failed reset closes it.
         if is_exclusive and transaction.is_idle() and connection.events.needs_checkin:
             await call_sqlalchemy(connection.events.check_in, True)
     return is_exclusive and transaction.is_idle()

@@ -1,6 +1,13 @@
 """Commit a transaction, and find out whether the work is stored if that fails.
 
-`mesh_storage/_postgres/transaction/states.py` states the rules of a commit.
+`commit` takes three steps:
+
+1. `prepare_commit` flushes the Session, and raises if the commit would leave out an edit.
+2. `_commit_on_server` sends the COMMIT. If that fails, it records whether the work may be stored anyway.
+3. `_finish` updates the objects, which never changes what the server has stored.
+
+`mesh_storage/_postgres/transaction/states.py` states the rules of a commit, and docs/architecture.md describes what
+each step does to objects.
 """
 
 from __future__ import annotations
@@ -31,14 +38,16 @@ async def prepare_commit(transaction: AsyncTransaction) -> None:
     """Raise if the transaction cannot be committed now, and flush the session's pending changes."""
     transaction.check_open()
     transaction.savepoints.check_none_open()
+    # The last commit is the library's own. An earlier one is the application's, which a handler must not make.
     if not transaction.commits.is_last:
         transaction.commits.check_allowed(by_session=False)
-    if transaction.has_failed():
+    if transaction.has_failed():  # `commit` will roll back, so there is nothing to flush.
         return
     session = transaction.session
     if session is not None and (session.is_exposed or session.lifecycle.needs_preparation()):
         await transaction.in_session(session.lifecycle.prepare_commit)
     else:
+        # Even without a flush, the caller may have edited a runtime entry and forgotten to call `update`.
         transaction.objects.check_edits()
 
 
@@ -49,12 +58,14 @@ async def commit(transaction: AsyncTransaction) -> None:
         MeshStorageError: A statement failed, so the transaction was rolled back. That failure is the cause.
         StorageTimeoutError: The commit is on this server only, unconfirmed by the standby. See `.committed`.
     """
+    # Most direct calls end with this case: the block's last commit, without any object to flush or check.
     is_plain = (
         transaction.commits.is_last
         and transaction.session is None
         and transaction.objects.entries is None
         and not transaction.savepoints.depth
     )
+    # `prepare_commit` also raises if the block has ended, or belongs to the parent process.
     if not is_plain or transaction.state is not OPEN or transaction.process.is_inherited:
         await prepare_commit(transaction)
     if transaction.is_waiting and await _commit_unconnected(transaction):
@@ -63,11 +74,13 @@ async def commit(transaction: AsyncTransaction) -> None:
     if transaction.failure is not None or status == ABORTED:
         await _roll_back_and_raise(transaction)
     options = transaction.checkout.options
+    # A direct call may have sent its write without BEGIN, so the server has already committed it.
     has_autocommitted = is_plain and status == IDLE and options.autocommit
     if has_autocommitted and not (options.fence or transaction.notifications.changes_versions):
-        await _finish(transaction, is_in_time=True)
+        is_in_time = True
     else:
-        await _finish(transaction, is_in_time=await _commit_on_server(transaction, status))
+        is_in_time = await _commit_on_server(transaction, status)
+    await _finish(transaction, is_in_time=is_in_time)
 
 
 async def _commit_unconnected(transaction: AsyncTransaction) -> bool:
@@ -76,7 +89,7 @@ async def _commit_unconnected(transaction: AsyncTransaction) -> bool:
     transaction.check_open(is_exclusive=True)
     if transaction.failure is not None:
         await _roll_back_and_raise(transaction)
-    if options.fence or options.position:
+    if options.fence or options.position:  # Only the server can check a lease, or report a WAL position.
         await transaction.connect()
         return False
     options.after(now() - transaction.block_began_at)  # This raises if the timeout has expired.
@@ -89,6 +102,7 @@ async def _commit_unconnected(transaction: AsyncTransaction) -> bool:
 async def _roll_back_and_raise(transaction: AsyncTransaction) -> NoReturn:
     """Roll back a transaction that has failed, and raise."""
     connection = transaction.connection
+    # If the caller's own SQL has failed, only the connection has recorded the cause.
     failure = transaction.failure or connection.aborted_by or MeshStorageError("a statement of the session failed")
     is_lost = connection.closed
     await transaction.rollback()
@@ -100,7 +114,8 @@ async def _roll_back_and_raise(transaction: AsyncTransaction) -> NoReturn:
 async def _commit_on_server(transaction: AsyncTransaction, status: int) -> bool:
     """Send the COMMIT if one is needed. If it fails, record whether the work may be stored anyway.
 
-    Return False if it has timed out or has no connection, although an earlier commit has stored everything.
+    Return False if this commit has timed out or has no connection, but has nothing to store either. That happens when
+    the caller has called `uow.commit()` as its last step, and the end of the block commits again.
     """
     commits = transaction.commits
     checkout = transaction.checkout
@@ -110,29 +125,34 @@ async def _commit_on_server(transaction: AsyncTransaction, status: int) -> bool:
     checks_lease = options.fence is not None and not commits.is_last
     if checkout.is_lost_after_commit and not checks_lease:
         return False
-    if has_written := connection.has_written:
+    has_written = connection.has_written
+    if has_written:
         await _check_writes_are_whole(transaction)
         connection.forget_writes()
     # The application's own SELECT may have called a function that writes.
     may_have_written = has_written or (connection.is_shared and status != IDLE)
+    # Only work that may be retried, as in `run`, stores a token.
     token = None if commits.retry is None else _create_token(transaction, commits.retry)
     try:
         # In autocommit mode the work is already committed, so an expired deadline is not an error.
         is_overdue = connection.deadline is not None and not options.autocommit and connection.is_overdue
+        # An idle connection needs no COMMIT. The step still has to end SQLAlchemy's transaction, check a lease, or
+        # raise the timeout.
         if status != IDLE or connection.is_shared or options.fence or is_overdue:
             await transaction.perform(_send_commit, transaction, token, has_written)
     except BaseException as error:
         is_empty = status == IDLE and not has_written and not checks_lease
         has_committed = commits.progress not in (NOTHING, IN_DOUBT)
         if is_empty and has_committed and isinstance(error, (StorageTimeoutError, UnavailableError)):
-            transaction.clear_failure()  # The error would say "no", and the caller would repeat the stored work.
+            # An earlier commit has stored all of the work. The error would say `committed="no"`, and the caller would
+            # repeat that work.
+            transaction.clear_failure()
             return False
         _record_outcome(transaction, error, had_begun=status != IDLE)
-        if (
-            token is None
-            or not isinstance(error, MeshStorageError)
-            or not await _resolve_unknown_outcome(transaction, token)
-        ):
+        if token is None or not isinstance(error, MeshStorageError):
+            raise
+        # If the reply was lost, the token tells whether the work is stored. If it is, the commit has succeeded.
+        if not await _resolve_unknown_outcome(transaction, token):
             raise
     finally:
         if may_have_written and not commits.is_last and not options.read_only:
@@ -143,6 +163,7 @@ async def _commit_on_server(transaction: AsyncTransaction, status: int) -> bool:
 
 
 async def _check_writes_are_whole(transaction: AsyncTransaction) -> None:
+    """Roll back and raise if other code has discarded a part of the writes, as `session.close()` can."""
     if transaction.connection.has_lost_writes:
         await transaction.rollback()
         raise MeshStorageError(
@@ -153,6 +174,7 @@ async def _check_writes_are_whole(transaction: AsyncTransaction) -> None:
 
 
 def _create_token(transaction: AsyncTransaction, retry: Retry) -> CommitToken | None:
+    """Return the token by which the server can later tell whether this commit has succeeded, if it may have one."""
     pool = transaction.pool
     # On Citus, the token would turn the commit on a single worker into a two-phase commit (docs/citus.md).
     if transaction.options.read_only or pool.is_distributed:
@@ -161,6 +183,7 @@ def _create_token(transaction: AsyncTransaction, retry: Retry) -> CommitToken | 
 
 
 async def _send_commit(transaction: AsyncTransaction, token: CommitToken | None, has_written: bool) -> None:  # noqa: FBT001 - for `perform`
+    """Send one string of commands, which checks the lease, stores the token, commits and notifies."""
     checkout = transaction.checkout
     connection = checkout.connection
     sql = _choose_commit_sql(checkout)
@@ -176,12 +199,14 @@ async def _send_commit(transaction: AsyncTransaction, token: CommitToken | None,
         sql = b"; ".join((*begin, sql))
     if transaction.notifications.channels or connection.channels:
         sql += _build_notification(transaction)
+    # If the application listens for SQLAlchemy's transaction events, the COMMIT has to go through SQLAlchemy.
     wrapper = connection.events.sqlalchemy
     emits_events = checkout.begin_mode >= WITH_EVENTS or (connection.is_shared and events_of(wrapper).commit)
     if emits_events and wrapper.in_transaction():
         await checkout.commit_with_events(sql)
         return
-    # Citus may pass a string of commands on to its workers.
+    # The block's last commit also resets the server session, which saves a round trip. Citus is excluded, because it
+    # may pass a string of commands on to its workers.
     if transaction.commits.is_last and transaction.needs_reset() and not checkout.pool.is_distributed:
         await connection.commit_and_reset(sql)
     else:
@@ -218,7 +243,7 @@ def _record_outcome(transaction: AsyncTransaction, error: BaseException, *, had_
     was_sent = had_begun and connection.pgconn.transaction_status in (IDLE, ACTIVE)
     failure = of_commit(error, unreplicated=connection.unreplicated, is_lost=connection.closed, was_sent=was_sent)
     transaction.fail(failure)
-    if transaction.options.read_only:
+    if transaction.options.read_only:  # Whatever became of the COMMIT, it has stored nothing.
         failure.committed = "no"
     if failure is not error and isinstance(error, MeshStorageError):
         raise failure from error
@@ -273,21 +298,22 @@ async def _ask_about(
 
 
 async def _finish(transaction: AsyncTransaction, *, is_in_time: bool) -> None:
-    """Update the caller's objects and the session after a commit."""
+    """Update the caller's objects and the session after a commit. `is_in_time` is the result of `_commit_on_server`."""
     commits = transaction.commits
     checkout = transaction.checkout
     connection = checkout.connection
-    if not commits.is_last:
+    if not commits.is_last:  # The block continues with another transaction on the same connection.
         commits.advance(EMPTY)
         checkout.record_commit()
         transaction.notifications.forget_writes(has_session=transaction.session is not None)
-    if channels := transaction.notifications.channels:  # This test saves a call.
+    channels = transaction.notifications.channels
+    if channels:  # This test saves a call.
         transaction.notifications.take_channels()
     transaction.objects.mark_committed()
     if transaction.session is not None:
         try:
             await call_sqlalchemy(transaction.session.lifecycle.follow_commit, commits.is_last)
-        except MeshStorageError as error:
+        except MeshStorageError as error:  # An `after_commit` listener has raised, but the work is stored.
             blame_listener(transaction, error, error)
             raise
     if checkout.options.position and is_in_time:  # Otherwise, the earlier commit's position stays.
@@ -319,6 +345,7 @@ async def _query_position(transaction: AsyncTransaction, channels: Channels) -> 
         # With strict durability, the commit normally waits for the WAL flush. That is not certain if a session was
         # used, because the session may have changed `synchronous_commit` with SET LOCAL.
         waited = durability == "strict" and transaction.session is None
-        transaction.commits.record_position(str(state.committed if waited else state.position))
+        position = state.committed if waited else state.position
+        transaction.commits.record_position(str(position))
     finally:
         connection.notification = b""

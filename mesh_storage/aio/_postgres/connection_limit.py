@@ -58,7 +58,10 @@ class AsyncFairSemaphore:
         turn = AsyncWakeup()
         queued = False
         try:
-            (self._waiting.appendleft if is_first else self._waiting.append)(turn)
+            if is_first:
+                self._waiting.appendleft(turn)
+            else:
+                self._waiting.append(turn)
             queued = True
             self._hand_over()  # A slot may have been released since `try_acquire` failed.
             if await turn.wait(timeout):
@@ -124,7 +127,7 @@ class AsyncConnectionLimit:
         """The server's latest refusal, if it is recent."""
 
     def withhold(self, refusal: MeshStorageError, slots: int) -> None:
-        """Take over slots that the caller has acquired."""
+        """Keep slots that the caller has acquired, until `_recover` returns them one at a time."""
         self._withheld.extend([None] * slots)
         self.refusal = refusal
         start(self._semaphore, self._recover, refusal)
@@ -147,7 +150,7 @@ class AsyncConnectionLimit:
                 self.grow()
                 if refusal.sqlstate == TOO_MANY_CONNECTIONS:
                     await self._discard_spare()
-            if self.refusal is not refusal:
+            if self.refusal is not refusal:  # A later refusal has started its own recovery.
                 return
         self.refusal = None
         for _ in range(len(self._withheld)):

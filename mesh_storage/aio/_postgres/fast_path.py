@@ -15,12 +15,15 @@ def may_bypass_session(transaction: AsyncTransaction, model: ModelInfo[Any], cal
     allowlist = allowlist_of(model)
     sessions = transaction.checkout.pool.sessions
     session = transaction.session
-    is_reachable = session is not None and (session.is_exposed or transaction.checkout.connection.is_shared)
-    return not (
-        (any(allowlist.by_call[call]) and allowlist.blocks(call, model.mapper))
-        or (any(sessions.by_call[call]) and sessions.blocks(call, model.mapper))
-        or (session is not None and is_reachable and any(session.fallback_reasons(call)))
-    )
+    # Each `any` saves a call in the usual case, in which nothing is registered.
+    if any(allowlist.by_call[call]) and allowlist.blocks(call, model.mapper):
+        return False
+    if any(sessions.by_call[call]) and sessions.blocks(call, model.mapper):
+        return False
+    # An application that has reached this session or its connection may have added listeners or options to them.
+    if session is not None and (session.is_exposed or transaction.checkout.connection.is_shared):
+        return not any(session.fallback_reasons(call))
+    return True
 
 
 def may_write_rows(transaction: AsyncTransaction, model: ModelInfo[Any]) -> bool:

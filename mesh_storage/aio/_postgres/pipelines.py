@@ -20,12 +20,14 @@ async def fetch_each(
     if len(parameter_sets) == 1 or statement.plan is not Plan.FREE:
         return [await transaction.fetch_all(statement, parameters) for parameters in parameter_sets]
     first = await transaction.fetch_all(statement, parameter_sets[0])  # This also begins the transaction.
-    return [first, *await transaction.perform(transaction.connection.run_each, statement, parameter_sets[1:])]
+    others = await transaction.perform(transaction.connection.run_each, statement, parameter_sets[1:])
+    return [first, *others]
 
 
 async def fetch_together(transaction: AsyncTransaction, steps: list[Step]) -> list[list[Row]]:
     """Execute distinct writes atomically, usually in one round trip. The transaction must have no session."""
     connection = transaction.connection
+    # A pipeline emits no events, so listeners get one statement at a time.
     if transaction.checkout.begin_mode >= WITH_EVENTS or connection.has_statement_listeners():
         transaction.require_transaction()
         return [await transaction.fetch_all(*step) for step in steps]
@@ -36,7 +38,8 @@ async def fetch_together(transaction: AsyncTransaction, steps: list[Step]) -> li
         return [batch.results[0] for batch in batches]
 
     if transaction.checkout.needs_begin:
-        return await transaction.perform(send, await transaction.perform(transaction.begin_commands))
+        begin = await transaction.perform(transaction.begin_commands)
+        return await transaction.perform(send, begin)
     return await transaction.autocommit(send, transaction.autocommit_prefix)
 
 

@@ -71,7 +71,8 @@ class AsyncReplica:
         known = transaction.connection.state
         if known is None or known.position.timeline < needed or now() - known.at >= FRESH_S:
             state = await query_server_state(transaction, until)
-            state = state if known is None else state.on_timeline(known.position.timeline)
+            if known is not None:
+                state = state.on_timeline(known.position.timeline)
         else:
             state = after_replay(known, await fetch_outside(transaction, REPLAYED, until))
         transaction.connection.state = state
@@ -195,7 +196,9 @@ class AsyncReplicaReader:
         if not self._replicas.all:
             return await self._from_primary()
         await self._replicas.primary.checked_server(self._deadline)
-        outcome: AsyncTransaction | Reason = "failed" if self.failed_before else await self._from_replica()
+        outcome: AsyncTransaction | Reason = "failed"
+        if not self.failed_before:
+            outcome = await self._from_replica()
         if isinstance(outcome, AsyncTransaction):
             return outcome
         self._replicas.fall_back(outcome)
@@ -233,6 +236,8 @@ class AsyncReplicaReader:
                 for replica in waiting:
                     replica.backoff.behind.note(self._limit)
                 return reason
+            # Waiting is pointless if no replica is merely behind, or if earlier reads have waited as long for each in
+            # vain.
             if all(replica.backoff.behind.would_time_out(self._limit) for replica in waiting):
                 return reason
             pause = await self._wait_for_replay(pause, end)
@@ -256,6 +261,7 @@ class AsyncReplicaReader:
         return self._wanted.is_of_another_cluster(self._replicas.positions)
 
     async def _try(self, replica: AsyncReplica, end: float) -> AsyncTransaction | Reason:
+        """Return a transaction on this replica, or the reason why it cannot serve the read."""
         started = now()
         try:
             transaction = await replica.pool.acquire(self._options_left(), end)

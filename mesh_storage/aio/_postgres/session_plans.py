@@ -1,4 +1,4 @@
-"""Give the statements that the Session sends for the library's tables the planner settings of `index_plans`."""
+"""Give the statements that the Session sends for the library's tables the planner settings of `query_plans.py`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from mesh_storage.models.table_names import TABLES
 
 @cache
 def _describe(command: str, table: str) -> Statement:
+    """Return a stand-in for the Session's statement, with just enough SQL to choose its settings."""
     return Statement(f"{command} {table}", plan=Plan.FORCED)
 
 
@@ -31,11 +32,20 @@ class AsyncPlanningContext(CopyingContext):
         super().pre_exec()
         connection: Any = self.root_connection.connection.driver_connection
         table = self.execution_options.get(FORCES_PLAN) or (connection.is_flushing and self._find_flushed_table())
-        if table:
-            command = "INSERT INTO" if self.isinsert else "UPDATE" if self.isupdate else "DELETE FROM"
-            if wrapping := connection.choose_wrapping(_describe(command if self.is_crud else "FROM", table)):
-                apply, self._restore = wrapping.in_transaction
-                call_back(connection.command(b"; ".join(apply)))
+        if not table:
+            return
+        if not self.is_crud:
+            command = "FROM"
+        elif self.isinsert:
+            command = "INSERT INTO"
+        elif self.isupdate:
+            command = "UPDATE"
+        else:
+            command = "DELETE FROM"
+        wrapping = connection.choose_wrapping(_describe(command, table))
+        if wrapping:
+            apply, self._restore = wrapping.in_transaction
+            call_back(connection.command(b"; ".join(apply)))
 
     def post_exec(self) -> None:
         super().post_exec()
@@ -51,4 +61,6 @@ class AsyncPlanningContext(CopyingContext):
             return None
         # The settings cost two round trips. Only meshes are so narrow that a lookup may scan a thousand of them.
         is_lookup = self.isupdate and _list_keys(table).isdisjoint(compiled.column_keys)
-        return None if is_lookup and table.name != "mesh" else str(table.name)
+        if is_lookup and table.name != "mesh":
+            return None
+        return str(table.name)

@@ -75,12 +75,12 @@ class AsyncSocketWaiter:
         self._generator = gen
         self._waiter = loop.create_future()
         try:
-            self._follow(state)
+            self._watch_for(state)
             result = await self._waiter
         finally:
             self._generator = self._waiter = None
             self._turn = clock.now()
-            self._follow(WAIT_R)
+            self._watch_for(WAIT_R)
         return result
 
     def close(self) -> None:
@@ -90,7 +90,7 @@ class AsyncSocketWaiter:
             self._timer = None
             self._timer_at = math.inf
         if self._loop is not None:
-            self._follow(WAIT_R)
+            self._watch_for(WAIT_R)
             if not self._loop.is_closed():
                 self._loop.remove_reader(self._socket)
             socket.close(self._socket)
@@ -111,13 +111,13 @@ class AsyncSocketWaiter:
             self.close()
         elif not self._waiter.done():
             try:
-                self._follow(self._generator.send(ready))
+                self._watch_for(self._generator.send(ready))
             except StopIteration as end:
                 self._waiter.set_result(end.value)
             except Exception as error:  # noqa: BLE001 - re-raised in the waiting task
                 self._waiter.set_exception(error)
 
-    def _follow(self, state: Wait) -> None:
+    def _watch_for(self, state: Wait) -> None:
         """Register or unregister the socket for writing, as the generator's state requires."""
         writes = bool(state & WAIT_W)
         if writes != self._writes and self._loop is not None:

@@ -1,4 +1,9 @@
-"""Flush a Session: validate its changes, and record the outcome in its transaction."""
+"""Flush a Session: validate its changes, and record the outcome in its transaction.
+
+`session.flush()` first flags the in-place changes, and then calls `flush_changes`, which checks the objects and starts
+SQLAlchemy's flush. After the `before_flush` listeners, that flush calls `flush_plain_rows`, and sends its own
+statements only if that method declines.
+"""
 
 from __future__ import annotations
 
@@ -56,9 +61,12 @@ class AsyncFlusher:
         self._outdated = outdated
         self._stored = stored
         self._flushed: Sequence[Any] = ()
+        """The changed objects of the running flush, whose JSON values have to be recorded as stored afterwards."""
         self._is_refused = False
+        """Whether a conflict has stopped the running flush before it wrote anything."""
 
     def may_have_changes(self) -> bool:
+        """Return whether a flush may write something, including in-place changes that nobody has looked for yet."""
         return self._tracker.has_documents or self.has_pending_changes()
 
     def has_pending_changes(self) -> bool:
@@ -90,6 +98,7 @@ class AsyncFlusher:
                 self._session.flush()
 
     def autoflush_with(self, entities: Iterable[Any]) -> None:
+        """Like `flush_with`, unless the caller has disabled autoflush, or the unit of work is read-only."""
         if self._session.autoflush and not self._transaction.options.read_only:
             self.flush_with(entities)
 
@@ -105,19 +114,26 @@ class AsyncFlusher:
         """Check and write the pending changes. If a check fails, nothing is sent, and the caller may continue."""
         session = self._session
         if session.in_nested_transaction():
-            check_awaited()  # The flush would fail, and SQLAlchemy would forget the savepoint without rolling it back.
+            # Under asyncio, a lazy load without `await` may autoflush. That flush would fail, and SQLAlchemy would
+            # forget the savepoint without rolling it back.
+            check_awaited()
         new, changed, deleted = list_changes(session)
         self._record_changes(new, changed, deleted)
+
+        # Read the versions now, because the flush replaces them, and a failed flush expires them.
         versions = {state: get_version(state) for state in map(instance_state, changed)}
         compared = [(state.key, version) for state, version in versions.items()]
         compared += [(state.key, get_version(state)) for state in map(instance_state, deleted)]
+
         was_flushing = self._outdated.set_flushing(True)
-        autoflush, session.autoflush = session.autoflush, False  # A listener may call a repository.
+        autoflush = session.autoflush
+        session.autoflush = False  # A listener may call a repository, which must not start another flush.
         has_listeners = bool(events_of(session).before_flush)
         if has_listeners:  # They may still convert or assign values, so the checks come last.
             event.listen(session, "before_flush", self._check_after_listeners)
         try:
-            self._flushed = changed  # An equal assignment replaces a JSON value too.
+            # This includes objects without a net change, because an equal assignment replaces a JSON value too.
+            self._flushed = changed
             if not has_listeners:
                 self._check(new, changed, deleted)
             self._inherited.flush(objects)
@@ -125,7 +141,9 @@ class AsyncFlusher:
                 self._tracker.track_written(entity)
             self._outdated.refresh_other_classes(versions)
         except BaseException as error:
-            failure = StaleVersionError(str(error), frozenset(compared)) if isinstance(error, StaleDataError) else error
+            failure = error
+            if isinstance(error, StaleDataError):
+                failure = StaleVersionError(str(error), frozenset(compared))
             self._record_failed_flush(failure)
             if failure is error:
                 raise
@@ -146,7 +164,8 @@ class AsyncFlusher:
         transaction = self._transaction
         if not session.is_active or transaction.has_failed() or transaction.options.read_only:
             return False
-        if (plan := plan_flush(session, partial(may_write_rows, transaction))) is None:
+        plan = plan_flush(session, partial(may_write_rows, transaction))
+        if plan is None:
             return False
         try:
             if session.in_nested_transaction() and transaction.session and transaction.session.is_exposed:
@@ -157,7 +176,7 @@ class AsyncFlusher:
             self._flushed = [*filter(self._tracker.has_new_values, self._flushed)]
             plan.finish(self.list_derived_columns)
         except BaseException:
-            abort_flush(session)
+            abort_flush(session)  # Leave the session as SQLAlchemy's own failed flush would.
             raise
         return True
 
@@ -185,6 +204,7 @@ class AsyncFlusher:
             raise error
 
     def _record_changes(self, new: list[Any], changed: list[Any], deleted: list[Any]) -> None:
+        """Refuse the changes of a read-only unit of work. Otherwise, remember what a rollback has to restore."""
         options = self._transaction.options
         if options.read_only:
             for entity in chain(new, deleted, filter(self._session.is_modified, changed)):
@@ -201,10 +221,12 @@ class AsyncFlusher:
         self._check(*list_changes(self._session))
 
     def _check(self, new: list[Any], changed: list[Any], deleted: list[Any]) -> None:
+        """Raise if a value is invalid, or if a change relies on a value that the row no longer has."""
         outdated = self._outdated
         for entity in chain(new, changed):
             preparer_of(model_of(entity.__class__)).check_assigned(entity, in_flush=True)
         check_assigned_versions(self._session, outdated, chain(changed, deleted))
+        # These are empty until the block commits and continues, or an object joins from outside.
         if outdated.columns or outdated.relationships or outdated.unverified:
             try:
                 check_flush(self._session, outdated, changed, deleted)
@@ -213,14 +235,19 @@ class AsyncFlusher:
                 raise
 
     def _record_failed_flush(self, failure: BaseException) -> None:
-        is_untouched = self._session.is_active and (self._is_refused or isinstance(failure, InvalidInputError))
-        # Inside a savepoint that the caller has created, SQLAlchemy rolls back only that one, so the work can continue.
-        if not is_untouched and (self._transaction.savepoints.depth or not self._session.in_nested_transaction()):
-            # Without `await`, the next call raises before it has recorded anything.
-            fail_if_inactive(self._session, self._transaction)
-            call_back(self._transaction.record_failure(failure))
+        """Fail the transaction, unless the caller can catch the error and continue without losing a write."""
+        # A check has stopped the flush before it wrote anything.
+        if self._session.is_active and (self._is_refused or isinstance(failure, InvalidInputError)):
+            return
+        # Inside the caller's `begin_nested()`, SQLAlchemy has rolled back only that savepoint.
+        if not self._transaction.savepoints.depth and self._session.in_nested_transaction():
+            return
+        # This comes first, because after a lazy load without `await`, `call_back` raises before it records anything.
+        fail_if_inactive(self._session, self._transaction)
+        call_back(self._transaction.record_failure(failure))
 
     def check_listener_edits(self) -> None:
+        """In `after_flush`, raise if a `before_update` listener has changed JSON in place, too late to be written."""
         if events_of(self._session).before_flush:  # A listener may have changed further objects.
             self._flushed = [*self._session.dirty]
         if self._tracker.has_documents:

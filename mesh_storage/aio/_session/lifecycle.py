@@ -1,4 +1,13 @@
-"""Make a Session follow the commits and rollbacks of its transaction, and close it when the block ends."""
+"""Make a Session follow the commits and rollbacks of its transaction, and close it when the block ends.
+
+The transaction sends COMMIT and ROLLBACK itself. The Session *follows* it: SQLAlchemy's own `commit` or `rollback` then
+updates the objects and calls the listeners, but does not decide what is stored.
+
+- A commit calls `prepare_commit`, sends COMMIT, and calls `follow_commit`.
+- `uow.rollback()` calls `follow_rollback`, sends ROLLBACK, and calls `continue_after_rollback`.
+- A block that ends without a commit calls `detach` and `follow_rollback`, and sends ROLLBACK.
+- Every block ends with `end`.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +62,7 @@ class AsyncSessionLifecycle:
     ) -> None:
         self._session = session
         self._inherited = inherited
+        """The same Session without the library's overrides. Its `commit` is SQLAlchemy's or the application's."""
         self._transaction = transaction
         self._tracker = tracker
         self._outdated = outdated
@@ -61,7 +71,9 @@ class AsyncSessionLifecycle:
         self._flusher = flusher
         self._nested = nested
         self._discards_edits = False
+        """Whether the block has raised, so that its objects also lose the edits that were never flushed."""
         self._is_prepared = False
+        """Whether the `before_commit` listeners have run. A commit under a lease prepares itself twice."""
         self._is_following_commit = False
         self._is_following_rollback = False
         self._listener_failure: tuple[BaseException, SessionTransaction | None] | None = None
@@ -81,48 +93,62 @@ class AsyncSessionLifecycle:
         """Release the caller's open savepoints, call the `before_commit` listeners and flush, in SQLAlchemy's order."""
         if self._is_prepared or fail_if_inactive(self._session, self._transaction):
             return
+        # SQLAlchemy has not seen `node.data["key"] = 1`, so flag such changes for the flush.
         flag_all(self._tracker.find_all_changes(is_last=self._transaction.commits.is_last))
         self._transaction.objects.check_edits()
+
+        # The caller may have left a `begin_nested()` open.
         while (nested := self._session.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
-        if emit := events_of(self._session).before_commit:
+
+        before_commit = events_of(self._session).before_commit
+        if before_commit:
             autobegin(self._session)
-            emit(self._session)
-            fail_if_inactive(self._session, self._transaction)
+            before_commit(self._session)
+            fail_if_inactive(self._session, self._transaction)  # A listener may have caught the error of a flush.
             self._session.flush()  # A listener may have changed JSON in place.
             self._transaction.objects.check_edits()
+
         if self._flusher.has_pending_changes():
-            if not emit and self._is_private():  # No code of the application has run since the comparison above.
+            # All in-place changes are flagged by now, so neither flush compares the JSON values of all objects again.
+            if not before_commit and self._is_private():
                 self._flusher.flush_changes(None)
             else:
                 with self._tracker.flushing_only(()):
                     self._session.flush()
             self._flusher.flush_until_clean()
+
+        # The caller may read its objects after the block, or under asyncio, where they cannot load anything.
         self._nested.load_expired()
         if self._transaction.connection.has_written:
+            # After `disk.host_id = other.id`, the former host's loaded `disks` still contain the disk.
             with self._outdated.keeping_versions():
                 drop_contradicted(self._session, self._tracker.mappers, self._outdated.refresh_columns)
-        if emit:
-            # SQLAlchemy would call the listeners again, after the COMMIT.
+
+        if before_commit:
+            # In `follow_commit`, SQLAlchemy would call the listeners again, although the COMMIT has been sent.
             mark_prepared(self._session.get_transaction())
             self._is_prepared = True
 
     def follow_commit(self, is_last: bool) -> None:  # noqa: FBT001 - it is called in a greenlet
-        """Update the session after a commit, so that flushed objects stay persistent."""
+        """Update the session after the server has committed. Its objects stay persistent, and keep their values."""
         self._is_prepared = False
         self._stored.forget()
         if not is_last:
+            # The block continues, and other transactions may now change the rows that it has read.
             self._outdated.mark_all_outdated(self._tracker.mappers)
             self._stored.remember_committed_versions(self._outdated.columns, self._tracker.mappers)
         elif self._is_private() and not find_own_events(self._session, ["after_commit"]):
-            # No listener waits for the commit, which would only run SQLAlchemy's state machine.
-            if (ended := self._session.get_transaction()) is not None:
+            # The block has ended, and no listener waits for the commit. `Session.commit` would only run SQLAlchemy's
+            # state machine.
+            ended = self._session.get_transaction()
+            if ended is not None:
                 ended.close()
             return
         self._is_following_commit = True
         try:
             self._inherited.commit()
-        except BaseException as error:
+        except BaseException as error:  # An `after_commit` listener has raised, but the work is stored.
             self._listener_failure = error, self._session.get_transaction()
             raise
         finally:
@@ -135,23 +161,30 @@ class AsyncSessionLifecycle:
         return not is_exposed and not any(transaction.pool.sessions.by_call[WRITES])
 
     def refuse_local_commit(self) -> None:
-        """Refuse a commit of the session's own transaction object, which would not reach the server."""
+        """Refuse `session.get_transaction().commit()`, which commits in SQLAlchemy but does not reach the server."""
         if not self._is_following_commit and not self._session.in_nested_transaction():
             message = "this commit has stored nothing; call uow.commit() or session.commit() instead"
             raise self._transaction.fail(MeshStorageError(message))
 
     def is_listener_at_fault(self, error: BaseException | None) -> bool:
         """Return whether a listener that follows a commit has caused the error, or has left the session inactive."""
-        if self._is_following_commit or self._listener_failure is None:
-            return self._is_following_commit
+        if self._is_following_commit:
+            return True
+        if self._listener_failure is None:
+            return False
+        # The caller has caught the listener's error, and has continued with the block.
         cause, inactive = self._listener_failure
-        return arose_from(error, cause) or (inactive is not None and inactive is self._session.get_transaction())
+        if arose_from(error, cause):
+            return True
+        return inactive is not None and inactive is self._session.get_transaction()
 
     def follow_rollback(self) -> None:
         """Update the session after a rollback. Objects inserted in the transaction become transient again."""
         self._is_following_rollback = True
         self._is_prepared = False
         try:
+            # The caller may have expunged an object after writing it. SQLAlchemy's rollback would leave it with a
+            # version that was never committed.
             if self._stored.is_used:
                 self._stored.void_unconfirmed_versions(self._stored.list_detached())
             self._roll_back_objects()
@@ -159,16 +192,20 @@ class AsyncSessionLifecycle:
             self._is_following_rollback = False
 
     def _roll_back_objects(self) -> None:
+        """Save the objects' former values, and then let SQLAlchemy expire them."""
         self._stored.added_or_deleted.clear()
+        # After a commit, an assignment begins SQLAlchemy's next transaction, but `node.data["key"] = 1` does not.
+        # Without a transaction, SQLAlchemy would expire nothing, and the next commit would store that change.
         if not self._session.in_transaction() and any(entity in self._session for entity, _ in self._tracker.sweep()):
-            autobegin(self._session)  # Unlike an assignment, a change in place after a commit has not begun one.
+            autobegin(self._session)
         if self._session.in_transaction():  # Otherwise, SQLAlchemy expires nothing.
             self._outdated.forget_expired()
         if not self._session.is_active:
-            # SQLAlchemy has already rolled back, and would warn about changes made since then.
+            # A flush has failed, so SQLAlchemy has already rolled back. It would warn about the changes made since
+            # then.
             self._expunge_each([*self._session.new, *self._session.dirty, *self._session.deleted])
         elif self._session.in_transaction():
-            # On a lost connection, SQLAlchemy expires the objects without `after_rollback`.
+            # Do not wait for `after_rollback`. On a lost connection, SQLAlchemy expires the objects without that event.
             self._stored.save_before_rollback([*self._session.identity_map.values()])
         try:
             self._inherited.rollback()
@@ -177,13 +214,15 @@ class AsyncSessionLifecycle:
             logger.debug("rollback failed", exc_info=error)
 
     def handle_session_rollback(self) -> None:
-        """Handle a rollback that SQLAlchemy performed, for example because a `session.begin()` block raised.
+        """Handle SQLAlchemy's `after_rollback` event, which comes just before it expires the objects.
 
-        If the whole transaction was rolled back, the unit of work is marked as failed so that it cannot commit. If only
-        a savepoint was rolled back, only the writes made since that savepoint are undone.
+        Apart from `follow_rollback`, SQLAlchemy also rolls back by itself, for example when a flush fails. If it has
+        rolled back the whole transaction, the unit of work must fail, so that it cannot commit only the rest of its
+        work. The rollback of a savepoint undoes only the writes made since that savepoint.
         """
         transaction = self._transaction
-        if (savepoint := self._session.get_nested_transaction()) is not None:
+        savepoint = self._session.get_nested_transaction()
+        if savepoint is not None:
             self._nested.prepare_rollback(savepoint)
         elif not self._is_following_rollback:
             self._stored.save_before_rollback([*self._session.identity_map.values()])
@@ -197,18 +236,20 @@ class AsyncSessionLifecycle:
             transaction.fail(MeshStorageError(message))
 
     def save_undeleted(self, entity: Any) -> None:
-        """Record an object whose deletion is being rolled back."""
+        """Save the former values of an object whose deletion is being rolled back. It was not in the identity map."""
         self._stored.save_before_rollback([entity], is_final=not self._session.in_nested_transaction())
 
     def continue_after_rollback(self, restored: list[Any]) -> None:
-        """Keep the objects usable in the rest of the block."""
+        """Keep the objects usable in the rest of the block. `restored` are those that had come from outside."""
         if self._transaction.connection.closed:  # Nothing could load an expired attribute.
             self._session.expunge_all()
             self._stored.restore()
             return
+        # Restoring has detached these objects. They rejoin the session, and are expired like all others.
         for entity in attach_restored(self._session, self._transaction.objects, restored):
             self._session.expire(entity, list_stored_attributes(instance_state(entity)))
-        # Primary keys cannot be outdated, so asyncio can read them too.
+        # The rollback has expired the primary keys too. Set them again, because under asyncio the caller needs
+        # `node.id` to read the node again.
         for entity in self._session.identity_map.values():
             for name, value in zip(model_of(type(entity)).keys, instance_state(entity).identity or (), strict=True):
                 set_committed_value(entity, name, value)
@@ -225,15 +266,19 @@ class AsyncSessionLifecycle:
         """
         session = self._session
         transaction = self._transaction
+        # An object that was read after a write may show a version that the rollback is about to undo.
         if transaction.connection.has_written:
             self._stored.void_unconfirmed_versions(session.identity_map.values())
         kept = self._stored.added_or_deleted
         kept.update(map(instance_state, session.deleted))
-        if self._discards_edits or (transaction.failure is not None and transaction.failure.committed != "no"):
+        may_be_stored = transaction.failure is not None and transaction.failure.committed != "no"
+        if self._discards_edits or may_be_stored:
             flag_all(change for change in self._tracker.sweep() if change[0] in session)
             kept.update(map(instance_state, session.dirty))
             for state in map(instance_state, session.identity_map.values()):
-                parents_of(state).clear()  # A later write would still delete a child whose removal is discarded.
+                # After `host.disks.remove(disk)`, SQLAlchemy remembers the disk as an orphan. A later write would
+                # delete it, although the removal is discarded.
+                parents_of(state).clear()
         for entity in session.identity_map.values():
             if not self._stored.is_written(entity) and instance_state(entity) not in kept:
                 expunge_alone(session, entity)
@@ -244,7 +289,7 @@ class AsyncSessionLifecycle:
                 self._session.expunge(entity)
 
     def end(self) -> None:
-        """Close the session at the end of the unit of work."""
+        """Close the session when the block ends. Objects that a rollback has expired get their former values back."""
         self._nested.forget_all()
         self._session.close()
         if self._stored.is_used:

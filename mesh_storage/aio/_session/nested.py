@@ -1,4 +1,8 @@
-"""The nested transactions of a Session: those that follow `uow.savepoint()`, and those of `begin_nested()`."""
+"""The nested transactions of a Session: those that follow `uow.savepoint()`, and those of `begin_nested()`.
+
+`uow.savepoint()` sends its own SAVEPOINT, and opens a nested transaction only so that SQLAlchemy restores the objects
+if the block fails. `session.begin_nested()` is SQLAlchemy's own, and needs a scope for the objects from outside.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ class AsyncNestedTransactions:
         self._is_closing = False
         """Whether `close` has left the session's transaction open for the sake of a `savepoint()` block."""
         self._has_ended = False
+        """Whether the block has ended, so that the next `close` is the library's and not the application's."""
         self.to_reload: dict[Loaded, LoadFilter] = {}
         """The relationships that were loaded before the rollback of a savepoint, with their filters."""
 
@@ -70,11 +75,12 @@ class AsyncNestedTransactions:
 
     def prepare_rollback(self, savepoint: SessionTransaction) -> None:
         """Prepare the objects for SQLAlchemy's rollback of a savepoint."""
-        # SQLAlchemy expires only the objects that it knows to be changed.
+        # SQLAlchemy expires only the objects that it knows to be changed, which excludes `node.data["key"] = 1`.
         flag_all(change for change in self._tracker.sweep() if change[0] in self._session)
         if savepoint in self._scopes:
             self._rewind_write_count(savepoint)
         states = [*map(instance_state, self._session.identity_map.values())]
+        # SQLAlchemy is about to expire relationships, which asyncio cannot load lazily. `load_expired` reloads them.
         self.to_reload |= find_filters(list_loaded(states))
         for state in states:  # SQLAlchemy would still delete a child whose removal is rolled back.
             parents_of(state).clear()
@@ -88,7 +94,8 @@ class AsyncNestedTransactions:
     def enter_savepoint(self) -> None:
         """Begin a nested session transaction for a new savepoint, so that a rollback can restore object state."""
         with self._tracker.flushing_only(()):  # `savepoint` has just flushed the in-place changes.
-            self._by_depth[self._transaction.savepoints.depth] = self._inherited.begin(nested=True).__enter__()
+            nested = self._inherited.begin(nested=True).__enter__()
+            self._by_depth[self._transaction.savepoints.depth] = nested
         self._outdated.enter_savepoint()
 
     def release_savepoint(self) -> None:
@@ -108,11 +115,13 @@ class AsyncNestedTransactions:
 
     def leave_savepoint(self, error: BaseException | None) -> None:
         """End the nested transaction of the innermost savepoint. It is rolled back if `error` is given."""
-        if (nested := self._by_depth.pop(self._transaction.savepoints.depth, None)) is None:
+        nested = self._by_depth.pop(self._transaction.savepoints.depth, None)
+        if nested is None:
             return
         # If the session has objects, the caller has used it again after closing it.
         is_closed = self._is_closing and not self._session.identity_map
         nested.__exit__(None if error is None else type(error), error, None)
+        # The caller has closed the session inside a savepoint. The outermost one has now ended, so finish that close.
         if self._is_closing and not self._by_depth:
             self._is_closing = False
             if is_closed and not self._session.in_nested_transaction():
@@ -125,6 +134,7 @@ class AsyncNestedTransactions:
             emit(self._session, self._session.get_transaction(), connection)
 
     def _rewind_write_count(self, savepoint: SessionTransaction) -> None:
+        """Forget the writes of a failed `begin_nested()`, and record for `leave_scope` whether it had any."""
         connection = self._transaction.connection
         writes_before = self._writes_before.pop(savepoint, 0)
         self._rolled_back = savepoint, connection.pending_writes > writes_before
@@ -133,19 +143,23 @@ class AsyncNestedTransactions:
     def leave_scope(self, ended: SessionTransaction) -> None:
         """Leave the scope of a savepoint that the caller has opened through the session."""
         self._writes_before.pop(ended, None)
-        if (scope := self._scopes.pop(ended, None)) is None:
+        scope = self._scopes.pop(ended, None)
+        if scope is None:
             return
         scopes = self._transaction.objects.scopes
         rolled_back, has_written = self._rolled_back or (None, False)
         if ended is rolled_back:
-            self.continue_after_savepoint(scopes.undo_savepoint(scope), has_written=has_written)
+            restored = scopes.undo_savepoint(scope)
+            self.continue_after_savepoint(restored, has_written=has_written)
         else:
             scopes.keep(scope)
             self._stop_recording_reads()
 
     def continue_after_savepoint(self, restored: list[Any], *, has_written: bool) -> None:
         """Expire the objects that may show the writes of a failed savepoint. SQLAlchemy knows only the flushed ones."""
-        states = {*map(instance_state, attach_restored(self._session, self._transaction.objects, restored))}
+        attached = attach_restored(self._session, self._transaction.objects, restored)
+        states = {*map(instance_state, attached)}
+        # After `update_many` in the savepoint, any object that was read there may show values that are now undone.
         if has_written:
             states.update(self._outdated.read_in_savepoint or ())
         self.to_reload |= find_filters(list_loaded(states))
@@ -157,32 +171,36 @@ class AsyncNestedTransactions:
     def load_expired(self) -> None:
         """Load what a flush or a rollback has expired, so that it can be read under asyncio and after the block."""
         states = filter(attrgetter("expired_attributes"), list_states(self._session))
-        if expired := [entity for state in states if _list_expired(state) and (entity := state.obj()) is not None]:
+        expired = [entity for state in states if _list_expired(state) and (entity := state.obj()) is not None]
+        if expired:
             load_columns(self._session, expired, _list_expired)
-        loaded, self.to_reload = self.to_reload, {}
-        if loaded:
+        filters = self.to_reload
+        self.to_reload = {}
+        if filters:
             self._outdated.reload_relationships(
-                {pair: chosen for pair, chosen in loaded.items() if pair[1].key not in pair[0].dict}
+                {(state, link): chosen for (state, link), chosen in filters.items() if link.key not in state.dict}
             )
 
     def close_with(self, close: Callable[[], None]) -> None:
         """Detach all objects, but keep the writes of an open `savepoint()` block, which SQLAlchemy would roll back."""
         if not self._has_ended:
             self._prevent_partial_commit()
-        opened: list[SessionTransaction] = []
+        opened: list[SessionTransaction] = []  # The innermost comes first.
         nested = self._session.get_nested_transaction()
         while nested is not None and nested.nested:
             opened.append(nested)
             nested = nested.parent
         own = self._by_depth.get(self._transaction.savepoints.depth)
-        if own is None:
+        if own is None:  # No `uow.savepoint()` is open, so SQLAlchemy may close the session as usual.
             for nested in opened:
                 self._flag_lost_writes(nested)
             close()
             return
+        # Only detach the objects now. `leave_savepoint` closes the session when the outermost savepoint ends.
         self._is_closing = True
         self._session.expunge_all()
         if own in opened:
+            # These are the caller's `begin_nested()` blocks inside the savepoint, which a plain `close` rolls back too.
             for abandoned in opened[: opened.index(own)]:
                 self._flag_lost_writes(abandoned)
                 abandoned.close()
@@ -195,9 +213,11 @@ class AsyncNestedTransactions:
         """Keep the commit from storing only a part of the work, because closing the session drops its objects."""
         session = self._session
         connection = self._transaction.connection
+        # The close discards pending edits but keeps the flushed ones, so a commit would store only some of them.
         if connection.has_written and session.is_active:
             is_edited = session.new or session.deleted or any(map(session.is_modified, session.dirty))
             connection.has_lost_writes |= bool(is_edited or self._tracker.sweep())
+        # The caller may go on editing the detached objects, and expect the commit to store that.
         if not self._transaction.options.read_only:
             self._outdated.mark_all_unverified()
             for entity in (*session.identity_map.values(), *session.new):

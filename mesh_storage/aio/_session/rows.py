@@ -45,6 +45,7 @@ class AsyncSessionRows:
         self._outdated = outdated
         self._stored = stored
         self._loaded: set[_State] | None = None
+        """Inside `collecting_loaded`, the objects that have joined the session so far."""
 
     def join_loaded(self, model: ModelInfo[Any], entities: Iterable[Any], *, is_refresh: bool = False) -> list[Any]:
         """Return the session's object for each of these, which were just built from their rows.
@@ -55,10 +56,12 @@ class AsyncSessionRows:
         built = [*entities]  # The states refer to them only weakly.
         joined = built.copy()
         new = {state.key: state for state in map(instance_state, joined)}
+        # Usually, all objects are new. The loop is needed only if a row is repeated, or the session already has it.
         if len(new) < len(joined) or not new.keys().isdisjoint(self._session.identity_map.keys()):
             for number, entity in enumerate(built):
                 key: Any = instance_state(entity).key
-                if (known := self._session.identity_map.get(key)) is None:
+                known = self._session.identity_map.get(key)
+                if known is None:
                     joined[number] = new[key].obj()
                 else:
                     self._copy_row(entity, known, is_refresh=is_refresh)
@@ -79,10 +82,13 @@ class AsyncSessionRows:
         return self._session.identity_map.get(cast("Any", instance_state(entity).key))
 
     def _copy_row(self, entity: Any, known: Any, *, is_refresh: bool) -> None:
+        """Give the session's object `known` the values of `entity`, which was just built from the same row."""
         state = instance_state(known)
         values = instance_state(entity).dict
+        # Every query fills in the expired columns. A refresh also replaces all that have no pending change.
         names = values.keys() - state.dict.keys() - originals_of(state).keys()
-        if is_refresh := is_refresh or state in self._outdated.columns:
+        is_refresh = is_refresh or state in self._outdated.columns
+        if is_refresh:
             names |= list_unchanged_columns(state) & values.keys()
         if names:
             with self._outdated.comparing_versions([state]):
@@ -101,7 +107,8 @@ class AsyncSessionRows:
         self.join_loaded(model, entities)
         self._tracker.detect_inexact_keys(model, map(instance_state, entities))
         mark_inserted(self._session, inserted)
-        if self._outdated.read_in_savepoint is not None:  # They show no other write, so no later rollback expires them.
+        # An inserted object shows no other write, so the rollback of a later savepoint need not expire it.
+        if self._outdated.read_in_savepoint is not None:
             self._outdated.read_in_savepoint.difference_update(inserted)
 
     def remember_replaced(self, former: Mapping[_State, dict[str, Any]]) -> None:
@@ -110,8 +117,10 @@ class AsyncSessionRows:
         self._outdated.columns.update(former)  # A trigger may have stored other values than the objects show.
 
     def mark_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
-        """Let an object show the row that a repository has deleted, as it was read just before."""
+        """Mark an object as deleted after a repository's DELETE, and let it show the row that was read just before."""
         state = instance_state(entity)
+        # Building an object takes time, so skip it if the row is as shown. That needs the types too, because 1 equals
+        # True.
         shown = tuple(map(state.dict.get, model.columns, repeat(NO_VALUE)))
         if rows and (model.documents or rows[0] != shown or [*map(type, rows[0])] != [*map(type, shown)]):
             (current,) = model.build(rows)
@@ -123,7 +132,8 @@ class AsyncSessionRows:
     @contextmanager
     def collecting_loaded(self) -> Generator[set[_State]]:
         """Collect the objects that the queries of the block add to the session."""
-        outer, self._loaded = self._loaded, set()  # A listener may call a repository.
+        outer = self._loaded  # A listener may call a repository, whose read then runs inside this one.
+        self._loaded = set()
         try:
             yield self._loaded
         finally:
@@ -147,10 +157,13 @@ class AsyncSessionRows:
             return StaleVersions()
         states = map(instance_state, self._session.identity_map.values())
         held = [state for state in states if state.mapper.common_parent(model.mapper)]
-        stored = bulk.lock_versions(self._session, model, criteria) if held else {}
+        if not held:
+            return StaleVersions()
+        stored = bulk.lock_versions(self._session, model, criteria)
         return self.compare_versions({state: stored[state.key] for state in held if state.key in stored})
 
     def compare_versions(self, stored: Mapping[_State, Any]) -> StaleVersions:
+        """Return the versions of those objects that differ from the `stored` versions of their rows."""
         stale = StaleVersions()
         for state, version in stored.items():
             stale.compare(state, version, is_outdated=state in self._outdated.columns)
@@ -161,7 +174,8 @@ class AsyncSessionRows:
     ) -> None:
         """Refresh the session's objects whose rows a repository has written. A rollback undoes the refresh."""
         if statement.written:
-            self._refresh_after_write(self._tracker.list_written(statement, parameters, rows), stale or StaleVersions())
+            written = self._tracker.list_written(statement, parameters, rows)
+            self._refresh_after_write(written, stale or StaleVersions())
 
     def refresh_written_keys(self, keys: Iterable[Any], stale: StaleVersions) -> None:
         """Refresh the objects with these identity keys, whose rows a bulk update has written."""
@@ -169,9 +183,12 @@ class AsyncSessionRows:
         self._refresh_after_write([entity for entity in map(stored.get, keys) if entity is not None], stale)
 
     def _refresh_after_write(self, written: list[Any], stale: StaleVersions) -> None:
+        # A flush listener has called the repository. A refresh would erase the changes that the flush is writing.
         if self._outdated.is_flushing:
             return
-        if not self._session.autoflush:  # An object with a pending change keeps it, and then conflicts.
+        # Without autoflush, an object may still have a pending change. It keeps that change and its old version, and so
+        # conflicts when it is flushed.
+        if not self._session.autoflush:
             written = [entity for entity in written if not _has_changes(entity) and entity not in self._session.deleted]
         if not written:
             return
@@ -179,13 +196,14 @@ class AsyncSessionRows:
         with self._outdated.keeping_versions(stale):
             self._tracker.refresh_or_expunge(written)
             self._outdated.mark_current([*map(instance_state, written)])
+        # The refresh has expunged the objects of deleted rows. If the savepoint fails, those rows exist again.
         if self._session.in_nested_transaction():
             for entity in written:
                 if entity not in self._session:
                     self._transaction.objects.scopes.on_rollback(partial(self._session.add, entity))
 
     def mark_stored(self, entity: Any, refreshed: Collection[str] | None = None) -> None:
-        """Record an object's current state, or the `refreshed` attributes, as the state stored in the database."""
+        """Record an object's current values, or only those of the `refreshed` attributes, as the stored ones."""
         if refreshed is not None:
             keep_equal_documents(instance_state(entity), refreshed)
         self._tracker.track(entity, refreshed)
@@ -193,6 +211,7 @@ class AsyncSessionRows:
             self.confirm_version(instance_state(entity))
 
     def confirm_version(self, state: _State) -> None:
+        """Record the version that was just read, which may be uncommitted if this transaction has written."""
         if state.manager.mapper.version_id_col is not None:
             self._stored.confirm_version(state, is_committed=not self._transaction.connection.has_written)
 

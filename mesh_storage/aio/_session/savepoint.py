@@ -23,7 +23,11 @@ _HAS_NO_WRITES = b"SELECT WHERE pg_current_xact_id_if_assigned() IS NULL"
 
 @asynccontextmanager
 async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -> AsyncGenerator[None]:
-    """Run the block in a savepoint. If the block raises, only its changes are rolled back."""
+    """Run the block in a savepoint. If the block raises, only its changes are rolled back.
+
+    `is_callers` is False for the library's own savepoints, such as the one in which `put` tries an INSERT. Their
+    objects are restored, but do not rejoin the session.
+    """
     transaction.options.check_writable()
     outer = transaction.savepoints.depth
     # SQLAlchemy does not send a session's SAVEPOINT until the session first needs the database. Force SQLAlchemy to
@@ -37,7 +41,9 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
     name = b"mesh_storage_%d" % outer
     await transaction.perform(_create, transaction, name)
     connection = transaction.connection
-    writes = connection.has_written, connection.pending_writes, connection.has_lost_writes
+    had_written = connection.has_written
+    had_lost_writes = connection.has_lost_writes
+    pending_writes = connection.pending_writes
     session_writes = connection.session_writes
     listeners = AsyncBeginListeners(transaction, name)
     scope = transaction.objects.scopes.enter()
@@ -54,15 +60,21 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
             await transaction.in_session(transaction.session.nested_transactions.release_savepoint)
     except BaseException as error:
         transaction.savepoints.pin()
-        has_written = connection.pending_writes > writes[1] or connection.session_writes > session_writes
+        has_written = connection.pending_writes > pending_writes or connection.session_writes > session_writes
         await uninterrupted(transaction, _roll_back, transaction, name, error)
-        connection.has_written, connection.pending_writes, connection.has_lost_writes = writes
-        restored = (transaction.objects.scopes.undo_savepoint if is_callers else transaction.objects.scopes.undo)(scope)
+        connection.has_written = had_written
+        connection.has_lost_writes = had_lost_writes
+        connection.pending_writes = pending_writes
+
+        # Restore the objects from outside, and expire those of the session that may show the undone writes.
+        scopes = transaction.objects.scopes
+        restored = scopes.undo_savepoint(scope) if is_callers else scopes.undo(scope)
         if transaction.session is not None:
             transaction.session.nested_transactions.continue_after_savepoint(
                 restored if is_callers else [], has_written=has_written
             )
         await listeners.repeat_if_undone()
+        # The caller may catch the error and read its objects, which under asyncio cannot load what was expired.
         if transaction.session is not None and transaction.failure is None and isinstance(error, Exception):
             with suppress(MeshStorageError):  # The next call reports that the transaction has failed.
                 await transaction.in_session(transaction.session.nested_transactions.load_expired)

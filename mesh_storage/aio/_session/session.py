@@ -1,5 +1,8 @@
 """The ORM session of a unit of work, which joins the unit of work's transaction and tracks its outcome.
 
+The class overrides SQLAlchemy's methods, and the listeners at the end of this file receive its events. Both pass the
+work on to the parts that the constructor creates.
+
 Session methods are synchronous. Under asyncio they run in SQLAlchemy's greenlet (see `call_sqlalchemy` and
 `call_back`).
 """
@@ -64,11 +67,14 @@ def session_of(transaction: AsyncTransaction) -> AsyncJoinedSession:
 
 
 def keeping_versions(transaction: AsyncTransaction) -> AbstractContextManager[None]:
-    """Surround the reads that a write makes, so that they do not renew the versions of the caller's objects."""
-    return nullcontext() if transaction.session is None else session_of(transaction).outdated.keeping_versions()
+    """Surround the reads that a write makes, so that the caller's objects keep their stale versions."""
+    if transaction.session is None:
+        return nullcontext()
+    return session_of(transaction).outdated.keeping_versions()
 
 
 def _list_merged(entity: Any) -> list[_State]:
+    """Return an object and those that the `merge` cascade reaches from it."""
     state = instance_state(entity)
     return [state, *(member for _, _, member, _ in state.mapper.cascade_iterator("merge", state))]
 
@@ -98,8 +104,12 @@ class _Block:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
-        if self.is_active:
-            (self.commit if kind is None else self.rollback)()
+        if not self.is_active:  # The caller has committed or rolled back inside the block.
+            return
+        if kind is None:
+            self.commit()
+        else:
+            self.rollback()
 
 
 class AsyncJoinedSession(HookedSession, ClosingSession):
@@ -150,7 +160,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
             pool.sessions.check_binds(pool.server.connect.get("dbname"), [given])
 
     def expose(self, commit_unit: Callable[[], Any]) -> None:
-        """Note that the application has the session, and may commit through it."""
+        """Record that the application has accessed `uow.session`, and may commit through it."""
         self.is_exposed = True
         self._commit_unit = commit_unit
 
@@ -167,7 +177,11 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
             yield "session option execution_options"
 
     def set_aside(self, entity: Any) -> None:
-        """Detach an object whose write was rejected, so that no flush stores it unless it is edited again."""
+        """Detach an object whose write was rejected, so that no flush stores it unless it is edited again.
+
+        If `update(node)` raises for an invalid port and the caller continues, every later flush would raise too. After
+        `node.port = 80`, the object rejoins the session.
+        """
         flag_all(self.json_tracker.changed_in_place([entity]))
         expunge_alone(self, entity)
         objects = self._joined.objects
@@ -181,12 +195,13 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
 
     def begin(self, nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002 - SQLAlchemy's signature
         """Begin a savepoint eagerly, or return a block that ends the unit of work's transaction."""
-        if not nested:
-            self._joined.savepoints.check_none_open()
-            has_work = self._joined.connection.has_written or self.flusher.has_pending_changes()
-            autobegin(self)
-            return cast("SessionTransaction", _Block(self, self._joined if has_work else None))
-        return self.nested_transactions.begin_for_caller()
+        if nested:
+            return self.nested_transactions.begin_for_caller()
+        self._joined.savepoints.check_none_open()
+        has_work = self._joined.connection.has_written or self.flusher.has_pending_changes()
+        autobegin(self)
+        with_earlier_work = self._joined if has_work else None
+        return cast("SessionTransaction", _Block(self, with_earlier_work))
 
     def _close_with(self, close: Callable[[], None]) -> None:
         self.nested_transactions.close_with(close)
@@ -194,6 +209,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
     def _choose_listener(
         self, statement: Any, parameters: object, execution_options: object
     ) -> Callable[[ORMExecuteState], Any] | None:
+        """Return the listener for one statement, or None if it needs none, as most do."""
         may_write_rows = parameters and not getattr(statement, "is_select", False)
         if may_write_rows or self.json_tracker.has_documents or self.queries.is_needed(statement, execution_options):
             return self._execute_statement
@@ -206,7 +222,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         return self.queries.execute(executed)
 
     def _is_current(self, state: _State) -> bool:
-        """Read a known object again if it is outdated, and return False if its row is gone."""
+        """Refresh an outdated object that `get` or a lazy load has found. Return False if its row is gone."""
         if state not in self.outdated.columns or self.outdated.is_flushing or self.outdated.is_refreshing:
             return True
         with suppress(MissingGreenlet):  # Under asyncio, a known parent stays readable without `await`.
@@ -238,6 +254,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         objects = self._joined.objects
         related = [LoadedRelationships(entity) for entity in entities]
         inserted = {state for state in map(instance_state, entities) if state.key is None}
+        # If the session already has an object for a row, that one receives the changes, and is written instead.
         copies, stored = self._attach(entities)
         own_of = {id(copy): own for copy, own in copies}
         joined = [own_of.get(id(entity), entity) for entity in entities]
@@ -245,9 +262,10 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         writing.load_generated(self, [entity for entity in joined if entity in self], inserted)
         for entity in joined:
             self.json_tracker.track(entity)
-        if stored and objects.is_callers:
+        if stored and objects.is_callers:  # These objects were read elsewhere, so the next query has to refresh them.
             self.outdated.mark_outdated(stored)
         self._release_duplicates(copies)
+        # If the caller has changed `gateway.site_id`, the loaded `gateway.site` no longer matches, so unload it.
         for loaded in related:
             if loaded.entity in self and (untrue := loaded.find_untrue()):
                 self.expire(loaded.entity, [relationship.key for relationship in untrue])
@@ -257,7 +275,8 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         linked = writing.list_linked_by_backrefs(self, entities)
         if not linked and all(instance_state(entity).persistent for entity in entities):
             return [], []
-        # A listener may edit a parent, which must then be in the session.
+        # Concurrent direct calls may share an unchanged parent, so it stays outside. That is not possible with a
+        # listener, which may edit the parent.
         is_plain_call = not self._joined.objects.is_callers and not any(self._joined.pool.sessions.by_call[WRITES])
         with self.no_autoflush:
             return writing.attach(self, self._joined.objects.scopes, [*entities, *linked], skips_parents=is_plain_call)
@@ -265,11 +284,14 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
     def check_outside_objects(self, states: list[_State]) -> None:
         """Raise `ConflictError` if a column that the caller has changed differs from its last read or write."""
         expected = {state: list_read_values(state, self.outdated) for state in states}
-        if expected := {state: values for state, values in expected.items() if values}:
-            known = (self.session_rows.get_known(state.obj()) for state in expected)
-            self.flusher.flush_with([entity for entity in known if entity is not None])
-            for state, row in lock_rows(self, expected).items():
-                check_row(self, state, expected[state], row)
+        expected = {state: values for state, values in expected.items() if values}
+        if not expected:
+            return
+        # The session's own objects for these rows may have pending changes, which the comparison has to see.
+        known = (self.session_rows.get_known(state.obj()) for state in expected)
+        self.flusher.flush_with([entity for entity in known if entity is not None])
+        for state, row in lock_rows(self, expected).items():
+            check_row(self, state, expected[state], row)
 
     def add(self, instance: object, *args: Any, **kwargs: Any) -> None:
         """Add an object. If it refers to an argument of `put` or `update`, link it to the session's object instead."""
@@ -283,6 +305,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         super().add(instance, *args, **kwargs)
 
     def _release_duplicates(self, copies: list[tuple[Any, Any]]) -> None:
+        """Give each duplicate the stored values of the session's object, and make the commit refuse its later edits."""
         for copy, own in copies:
             writing.show_stored(copy, own)
             writing.unload_changed_relationships(instance_state(copy))
@@ -295,7 +318,8 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         outside = [state for state in given if state.session is not self]
         if load:
             self.check_outside_objects(list_doubtful(objects, self.outdated, outside))
-        if load and self.outdated.columns:  # The changes must be relative to the current rows.
+        # SQLAlchemy finds the changes by comparing with the session's objects, so those must show the current rows.
+        if load and self.outdated.columns:
             keys = (member.key or member.mapper.identity_key_from_instance(member.obj()) for member in given)
             known = (entity for entity in map(self.identity_map.get, keys) if entity is not None)
             self.outdated.refresh({*map(instance_state, known)})
@@ -307,6 +331,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
             # Without `load`, SQLAlchemy replaces the values without a public event.
             if not load and not any(self.json_tracker.changed_in_place([state.obj()])):
                 self.session_rows.mark_stored(state.obj())
+        # `merge` has copied the edits of a watched object, so the commit has to refuse only its later ones.
         if load and objects.detached is not None:
             for state in filter(objects.detached.__contains__, outside):
                 objects.watch_detached(state, ARGUMENT)
@@ -316,10 +341,12 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         self, instance: object, attribute_names: Iterable[str] | None = None, *args: Any, **kwargs: Any
     ) -> None:
         """Refresh an object. Unlike in SQLAlchemy, its relationships keep their filters."""
-        filters = self.queries.keep_filters([instance] if attribute_names is None and instance in self else ())
+        refreshes_all = attribute_names is None and instance in self
+        filters = self.queries.keep_filters([instance] if refreshes_all else ())
         super().refresh(instance, attribute_names, *args, **kwargs)
+        # SQLAlchemy has loaded the eager relationships again, but without their filters.
         self.outdated.reload_relationships(
-            {pair: chosen for pair, chosen in filters.items() if pair[1].key in pair[0].dict}
+            {(state, link): chosen for (state, link), chosen in filters.items() if link.key in state.dict}
         )
 
     def expire(self, instance: object, attribute_names: Iterable[str] | None = None) -> None:
@@ -351,12 +378,15 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
             if is_argument and (own := self.session_rows.get_known(entity)) is not None:
                 entities[number] = own
         states = {instance_state(entity) for entity in entities if hasattr(entity, STATE)}
-        if outside := {state for state in states if state.detached and not state.was_deleted}:
+        # The loaded children of an object from outside may be of any age, so the cascade needs the current ones.
+        outside = {state for state in states if state.detached and not state.was_deleted}
+        if outside:
             self.add_all(state.obj() for state in outside)
             reload_cascades(self, self.outdated, outside, only_outdated=False)
+        # The same applies to children that were loaded before the last commit.
         if self.outdated.relationships:
             if any(state.modified for state in list_cascade(states)):
-                self.flusher.autoflush_with(())  # The caller may have moved a child.
+                self.flusher.autoflush_with(())  # The caller may have moved a child, which the reload has to see.
             reload_cascades(self, self.outdated, states, only_outdated=True)
         return entities
 
@@ -375,7 +405,8 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
     def commit(self) -> None:
         """Commit the whole unit of work, including changes made through repositories."""
         self._joined.commits.check_allowed(by_session=True)
-        call_back((self._commit_unit or partial(commit, self._joined))())
+        commit_unit = self._commit_unit or partial(commit, self._joined)
+        call_back(commit_unit())
 
     def rollback(self) -> None:
         """Roll back the whole unit of work, including changes made through repositories."""
@@ -383,7 +414,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         call_back(self._joined.rollback())  # type: ignore[func-returns-value, unused-ignore]
 
     def track_attached(self, entity: Any) -> None:
-        """Record a detached object that joins the session."""
+        """Start to track a detached object that has joined the session."""
         state = instance_state(entity)
         self.json_tracker.track_attached(entity)
         if has_filters(state):
@@ -393,11 +424,12 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
             self.outdated.mark_outdated([state], needs_check=True)
 
     def prepare_attach(self, state: InstanceState[Any]) -> None:
+        """Let a rollback restore a new or detached object that is about to join the session."""
         check_not_shared(state)
         watch_edits(state.mapper)
         objects = self._joined.objects
         objects.scopes.restore_on_rollback(state, is_inserted=state.key is None)
-        if objects.detached is not None:
+        if objects.detached is not None:  # From now on, a flush stores its edits, so the commit need not refuse them.
             objects.detached.forget(state)
 
     def undelete_on_rollback(self, state: _State) -> None:
@@ -423,6 +455,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
                 raise
             return cast("sqlalchemy.Connection", self._joined.pool.offline_engine)
         self._joined.connection.is_flushing = self.outdated.is_flushing
+        # The session connects for the first time inside `uow.savepoint()` (see `AsyncBeginListeners`).
         if self._joined.savepoints.on_bind is not None:
             self._joined.savepoints.on_bind(self)
         if (nested := self.get_nested_transaction()) is not None:
