@@ -10,7 +10,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import originals_of
 from mesh_storage._mapping.mutation_tracking import fingerprint, restore_value
-from mesh_storage._mapping.snapshots import Scopes, is_undone, note_undone
+from mesh_storage._mapping.snapshots import Scopes, is_undone, mark_undone
 from mesh_storage.models import ConfigEntry, LogEntry, NodeState, RoutingEntry
 from mesh_storage.models.entries import check_stored, refuse_edit
 from mesh_storage.models.inspection import key_names
@@ -59,8 +59,9 @@ class EntryEdits:
         if self._size > self._sweep_threshold:
             self._sweep()
 
-    def note_assignment(self, entry: object) -> None:
-        self._scopes.note_joining(instance_state(entry))  # A rollback discards the edit.
+    def record_assignment(self, entry: object) -> None:
+        """Make the commit refuse this entry, unless a write accepts the assignment first."""
+        self._scopes.restore_on_rollback(instance_state(entry))  # A rollback discards the edit.
         if id(entry) not in self._assigned:
             self._assigned[id(entry)] = entry
             self._scopes.on_rollback(partial(self._assigned.pop, id(entry), None))
@@ -70,7 +71,10 @@ class EntryEdits:
         written = {key for key in keys if isinstance(key, str)}
         key_name = key_names(model)[0]
         for entry in [*self._assigned.values()]:
-            is_written = entry.__class__ is model and isinstance(key := _get_key(entry), str) and key in written
+            if entry.__class__ is not model:
+                continue
+            key = _get_key(entry)
+            is_written = isinstance(key, str) and key in written
             if is_written and (names is None or originals_of(instance_state(entry)).keys() <= {key_name, *names}):
                 self._accept_assignments(entry)
         for key in written:
@@ -99,13 +103,17 @@ class EntryEdits:
         values = restore_value(result.form)
         return NO_VALUE if values is NO_VALUE else values[0]
 
-    def note_commit(self) -> None:
+    def count_commit(self) -> None:
+        """Begin the next transaction, in which the values of all earlier results may be out of date."""
         self._transactions += 1
 
-    def note_rollback(self) -> None:
-        """Let the commit ignore the in-place changes, which the caller means to discard, and `update` refuse them."""
+    def discard_in_place_changes(self) -> None:
+        """After a rollback, let the commit ignore the in-place changes, and `update` refuse them.
+
+        The caller means to discard these changes, but nothing can undo them.
+        """
         results = self._take_all()
-        _note_undone(results)
+        _mark_changed_as_undone(results)
         self._transactions += 1
         for result in results:
             name = JSON_ATTRIBUTES[result.entries[0].__class__]
@@ -117,6 +125,7 @@ class EntryEdits:
         for entry in self._assigned.values():
             check_stored(entry)
         self._assigned.clear()
+        # One comparison covers a whole result. Only a changed one has to be split, to find the entry for the error.
         if self._by_key or any(map(_has_changed, self._results)):
             self._index()
         for result in filter(_has_changed, self._list_indexed()):
@@ -134,7 +143,7 @@ class EntryEdits:
         """Let the commit ignore the in-place changes of entries that a failed savepoint has read."""
         entries = (entry for reference in references if (entry := reference()) is not None)
         results = (self._find(entry.__class__, str(_get_key(entry))).get(id(entry)) for entry in entries)
-        _note_undone(filter(None, results))
+        _mark_changed_as_undone(filter(None, results))
 
     def _supersede(self, model: type, key: object, accepted: Collection[int]) -> None:
         """Record a write of a row, and accept the in-place changes of the entries with these `id()` values."""
@@ -153,6 +162,7 @@ class EntryEdits:
         return self._by_key.get((model, key), {}) if isinstance(key, str) else {}
 
     def _index(self) -> None:
+        """Split the results into single entries, and file them under their keys."""
         for result in self._results:
             for single in _split(result):
                 (entry,) = single.entries
@@ -197,18 +207,20 @@ def _has_changed(result: _Result) -> bool:
     return fingerprint(result.values) != result.form
 
 
-def _note_undone(results: Iterable[_Result]) -> None:
+def _mark_changed_as_undone(results: Iterable[_Result]) -> None:
     for result in filter(_has_changed, results):
         for changed in filter(_has_changed, _split(result)):
             (entry,) = changed.entries
-            note_undone(instance_state(entry), JSON_ATTRIBUTES[entry.__class__])
+            mark_undone(instance_state(entry), JSON_ATTRIBUTES[entry.__class__])
 
 
 def _weaken(result: _Result) -> _Result | list[tuple[ref[Any], Any]]:
+    """Return weak references to the entries with their values, or the result itself if it has a change to report."""
     return result if _has_changed(result) else [*zip(map(ref, result.entries), result.values, strict=True)]
 
 
 def _split(result: _Result) -> list[_Result]:
+    """Return a result for each entry, with the fingerprint of the value that it was read with."""
     if len(result.entries) == 1:
         return [result]
     former = restore_value(result.form) if _has_changed(result) else result.values

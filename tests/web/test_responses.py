@@ -1,11 +1,14 @@
 """`handle_errors` has a status for each error, and reveals no message."""
 
+import asyncio
 import inspect
 
+import httpx
 import pytest
 from fastapi import FastAPI, WebSocket, WebSocketDisconnect
+from pydantic import BaseModel
 
-from mesh_storage import Node, errors
+from mesh_storage import Node, Page, errors
 from mesh_storage.fastapi import handle_errors
 from tests.web.conftest import TestClient
 
@@ -98,3 +101,16 @@ def test_websocket_handshake_gets_the_status():
     with pytest.raises(WebSocketDisconnect) as raised, client.websocket_connect("/connecting"):
         pass
     assert raised.value.status_code == 404
+
+
+def test_page_as_response_model_converts_its_items(mesh_storage):
+    class NodeOut(BaseModel):
+        name: str
+        labels: dict[str, str]
+
+    mesh_storage.nodes.add(Node(name="gw", ip_address="10.0.0.1", labels={"site": "ams"}))
+    app = FastAPI()
+    app.get("/", response_model=Page[NodeOut])(lambda: mesh_storage.nodes.page(total=True))
+    client = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1")
+    body = asyncio.run(client.get("/")).json()
+    assert body == {"items": [{"name": "gw", "labels": {"site": "ams"}}], "next": None, "total": 1}

@@ -73,6 +73,8 @@ class AsyncArrayWriter[M]:
             if (row := found.get(number)) is None:
                 new.append(number)
                 continue
+            # The object has another id than its row, or a version to compare. `flush_writer.py` has the rules for
+            # those.
             if vars(entity).get("id") not in (None, row[0]) or preparer.find_expected_version(entity) is not None:
                 return None
             values = preparer.replaced_values(entity)
@@ -86,17 +88,22 @@ class AsyncArrayWriter[M]:
             vars(entities[number]).update(keys[number])
         added = [entities[number] for number in new]
         updates = [arrays.update(model, by, sorted(rows, key=_get_id)) for rows in changed.values()]
-        written = await self._write([arrays.insert(model, added, skips_existing=True)] if added else [])
+        inserts = [arrays.insert(model, added, skips_existing=True)] if added else []
+        written = await self._write(inserts)
         stale = await self._lock(found, [*chain(*changed.values())], needs_order=len(updates) > 1)
         written |= await self._write(updates)
+        # Another transaction has inserted or deleted one of the rows since the search.
         if len(written) < len(added) + sum(map(len, changed.values())):
             return None
+        # Look up each object's final row by its id. An unchanged object keeps the row that the search has found.
         rows = [found.get(number) or (vars(entity)["id"],) for number, entity in enumerate(entities)]
         rows = [written.get(row[0], row) for row in rows]
         self._fill(entities, rows, found)
         for entity, names in zip(entities, omitted, strict=True):
             record_omitted(instance_state(entity), names)
-        return self._join_session(entities, rows, found, stale) if self._has_session() else entities
+        if self._has_session():
+            return self._join_session(entities, rows, found, stale)
+        return entities
 
     async def _lock(self, found: dict[int, Row], changed: list[dict[str, Any]], *, needs_order: bool) -> StaleVersions:
         """Lock the rows to update, if necessary, and return the stale versions of the session's objects."""
@@ -129,7 +136,7 @@ class AsyncArrayWriter[M]:
             record_omitted(instance_state(copied), preparer_of(self._model).list_omitted(entity))
             objects.watch_detached(instance_state(entity), ARGUMENT, is_written=True)
             if number not in found:
-                objects.scopes.note_joining(instance_state(copied), is_inserted=True)
+                objects.scopes.restore_on_rollback(instance_state(copied), is_inserted=True)
         with session.outdated.keeping_versions(stale):
             joined = session.session_rows.join_loaded(self._model, copies, is_refresh=True)
         # Otherwise, a rollback would revive an inserted object that the block has deleted again.
@@ -158,7 +165,7 @@ class AsyncArrayWriter[M]:
     def _fill(self, entities: list[M], rows: list[Row], found: Container[int] = ()) -> None:
         if self._transaction.checkout.needs_begin:  # Otherwise, the write has committed.
             for number, state in enumerate(map(instance_state, entities)):
-                self._transaction.objects.scopes.note_joining(state, is_inserted=number not in found)
+                self._transaction.objects.scopes.restore_on_rollback(state, is_inserted=number not in found)
         arrays.fill(self._model, entities, rows)
 
     def _has_session(self) -> bool:

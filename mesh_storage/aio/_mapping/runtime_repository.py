@@ -21,7 +21,9 @@ _NO_LIMIT = 2**31 - 2
 
 
 def _check_limit(limit: int | None) -> int:
-    return _NO_LIMIT if limit is None else min(_NO_LIMIT, validation.integer("limit", limit, 0, 2**31 - 1))
+    if limit is None:
+        return _NO_LIMIT
+    return min(_NO_LIMIT, validation.integer("limit", limit, 0, 2**31 - 1))
 
 
 class AsyncPaginator[T]:
@@ -87,7 +89,7 @@ class AsyncRepository[M: Base]:
         row = await self._transaction.fetch_one(statement, parameters)
         return None if row is None else self._transaction.objects.watch(self._statements.load.one(row))
 
-    def _note_write(self, keys: Iterable[object], names: Collection[str] | None = None) -> None:
+    def _accept_edits(self, keys: Iterable[object], names: Collection[str] | None = None) -> None:
         """Accept the edits of these attributes, by default all, because the caller has decided their values."""
         if (entries := self._transaction.objects.entries) is not None:
             entries.accept_keys(self._statements.model, keys, names)
@@ -154,7 +156,7 @@ class AsyncKeyedRepository[M: Base](AsyncRepository[M]):
         Raises:
             NotFoundError: No entry has this key.
         """
-        self._note_write((key,))
+        self._accept_edits((key,))
         if not await self._transaction.execute(self._statements.delete, {"key": self._statements.check_key.one(key)}):
             raise NotFoundError(self._statements.name, key)
 
@@ -165,7 +167,9 @@ class AsyncKeyedRepository[M: Base](AsyncRepository[M]):
         With `total=True`, `Page.total` is the number of entries on all pages.
         """
         page = await self._by_key().page(after, limit)
-        return replace(page, total=await self.count()) if validation.flag("total", total) else page
+        if validation.flag("total", total):
+            return replace(page, total=await self.count())
+        return page
 
     @reads
     def stream(self, *, batch_size: int = 1000) -> AsyncGenerator[M]:

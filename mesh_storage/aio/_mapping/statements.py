@@ -55,7 +55,7 @@ async def _call_translated[T](transaction: AsyncTransaction, footprint: Statemen
         return await call_sqlalchemy(call)
     except (sqlalchemy.exc.StatementError, psycopg.Error) as error:
         cause = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) and error.orig else error
-        raise await transaction.note_failure(cause, footprint) from cause
+        raise await transaction.record_failure(cause, footprint) from cause
     except Exception as error:
         has_written = transaction.connection.session_writes != writes_before
         translated = translate_error(transaction, footprint, error, has_written=has_written)
@@ -63,7 +63,7 @@ async def _call_translated[T](transaction: AsyncTransaction, footprint: Statemen
             raise
         raise translated from error
     except BaseException as interrupt:
-        await transaction.note_failure(interrupt)
+        await transaction.record_failure(interrupt)
         raise
 
 
@@ -88,8 +88,10 @@ def naming_field(
     transaction: AsyncTransaction, model: ModelInfo[Any], rows: Iterable[Mapping[str, Any]]
 ) -> AbstractContextManager[None]:
     """Let the error name the attribute if the server or a column's type rejects one of these values."""
+    if model.is_binary:  # Python has already validated every column of the library's own models.
+        return _NO_OP
     # A failed flush expires the objects, so their values are copied.
-    return _NO_OP if model.is_binary else _naming_field(transaction, model, [*map(dict[str, Any], rows)])
+    return _naming_field(transaction, model, [*map(dict[str, Any], rows)])
 
 
 @contextmanager
@@ -97,9 +99,12 @@ def _naming_field(transaction: AsyncTransaction, model: ModelInfo[Any], rows: li
     try:
         yield
     except MeshStorageError as error:
-        if (named := _with_field(error, model, rows)) is None:
+        named = _with_field(error, model, rows)
+        if named is None:
             raise
-        raise transaction.fail(named) if transaction.has_failed() else named from error.__cause__
+        if transaction.has_failed():  # Later statements then report the more specific error too.
+            transaction.fail(named)
+        raise named from error.__cause__
 
 
 class AsyncSessionCalls[M]:
@@ -174,7 +179,9 @@ class AsyncSessionCalls[M]:
             if is_own:
                 check_parents(session, session.outdated, given)
             expected = None if given is None else preparer.find_expected_version(given)
-            with session.outdated.keeping_versions():  # A rejected deletion must not renew the session's object.
+            # The locking read refreshes the session's object. If the deletion is then rejected, that object must keep
+            # its stale version.
+            with session.outdated.keeping_versions():
                 return delete_row(session, expected)
 
         def delete_row(session: AsyncJoinedSession, expected: object) -> bool:
@@ -189,8 +196,8 @@ class AsyncSessionCalls[M]:
             if cascade:
                 reload_cascades(session, session.outdated, {instance_state(entity)}, only_outdated=False)
                 children = list_cascade({instance_state(entity)}) - {instance_state(entity)}
-                session.outdated.renew_columns({*filter(name_version, children)})  # Only the given version counts.
-            session.outdated.note_relationships_read([instance_state(entity)])
+                session.outdated.refresh_columns({*filter(name_version, children)})  # Only the given version counts.
+            session.outdated.mark_relationships_current([instance_state(entity)])
             with session.json_tracker.flushing_only(()):
                 bulk.delete_objects(session, [entity], cascade=cascade)
             return True
@@ -224,9 +231,11 @@ class AsyncSessionCalls[M]:
             with session.outdated.keeping_versions():
                 stale = session.session_rows.lock_matching(model, criteria)
                 count = bulk.update_many(session, model, criteria, values, written)
+                # The server may have returned a key in another form than the session's, so refresh all such objects
+                # too.
                 if written and not model.has_plain_key:
                     written.update(filter(model.may_differ_from_stored, session.identity_map.keys()))
-                session.session_rows.read_keys_again(written or (), stale)
+                session.session_rows.refresh_written_keys(written or (), stale)
             return count
 
         with naming_field(self._transaction, model, [assigned]):
@@ -364,7 +373,7 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
         session = session_of(self._transaction)
         outdated = session.outdated
         entities = [*self._build(self._model, rows, for_update)]
-        if not load and not outdated.relationships:
+        if not load and not outdated.relationships:  # Most reads end here, because `_build` has refreshed the columns.
             return entities
         states = {*map(instance_state, entities)}
         requested = [(state, link) for state in states for link in load]
@@ -375,7 +384,7 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
         if request.doubts:
             await _call_translated(self._transaction, footprint, request.resolve_doubts)
         if not outdated.relationships.isdisjoint(states | list_members(requested)):
-            await _call_translated(self._transaction, footprint, lambda: outdated.renew(states, current={*requested}))
+            await _call_translated(self._transaction, footprint, lambda: outdated.refresh(states, current={*requested}))
         return entities
 
 
@@ -407,6 +416,8 @@ def _with_field(
     unquoted = QUOTED.sub("", diag.message_primary or "")
     words = {diag.datatype_name, *re.findall(r"\w+", unquoted), (diag.source_file or "").removesuffix(".c")}
 
+    # A column is the likelier cause if its value contains the quoted text, if the error names its type, and if its
+    # value is exactly that text, in this order.
     def evidence(name: str) -> tuple[bool, bool, bool]:
         text = quoted[0][1:-1] if quoted else None
         contains_text = text is not None and any(text in value for value in sent[name])

@@ -16,7 +16,7 @@ from mesh_storage._mapping.mutation_tracking import changed_since_read, keep_equ
 from mesh_storage._mapping.session import bulk
 from mesh_storage._mapping.session.conflicts import lock_rows
 from mesh_storage._mapping.session.outdated import OutdatedObjects
-from mesh_storage._mapping.session.reloading import list_unchanged_columns
+from mesh_storage._mapping.session.refreshing import list_unchanged_columns
 from mesh_storage._mapping.session.stale_versions import StaleVersions, get_version, name_version
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker
@@ -43,6 +43,7 @@ class AsyncSessionRows:
         self._outdated = outdated
         self._stored = stored
         self._loaded: set[_State] | None = None
+        """Inside `collecting_loaded`, the objects that have joined the session so far."""
 
     def join_loaded(self, model: ModelInfo[Any], entities: Iterable[Any], *, is_refresh: bool = False) -> list[Any]:
         """Return the session's object for each of these, which were just built from their rows.
@@ -53,17 +54,19 @@ class AsyncSessionRows:
         built = [*entities]  # The states refer to them only weakly.
         joined = built.copy()
         new = {state.key: state for state in map(instance_state, joined)}
+        # Usually, all objects are new. The loop is needed only if a row is repeated, or the session already has it.
         if len(new) < len(joined) or not new.keys().isdisjoint(self._session.identity_map.keys()):
             for number, entity in enumerate(built):
                 key: Any = instance_state(entity).key
-                if (known := self._session.identity_map.get(key)) is None:
+                known = self._session.identity_map.get(key)
+                if known is None:
                     joined[number] = new[key].obj()
                 else:
                     self._copy_row(entity, known, is_refresh=is_refresh)
                     joined[number] = known
                     new.pop(key, None)
         attach_loaded(self._session, new)
-        self._tracker.note_built(model.mapper, new.values())
+        self._tracker.track_built(model.mapper, new.values())
         for collected in (self._loaded, self._outdated.read_in_savepoint):
             if collected is not None:
                 collected.update(new.values())
@@ -77,18 +80,21 @@ class AsyncSessionRows:
         return self._session.identity_map.get(cast("Any", instance_state(entity).key))
 
     def _copy_row(self, entity: Any, known: Any, *, is_refresh: bool) -> None:
+        """Give the session's object `known` the values of `entity`, which was just built from the same row."""
         state = instance_state(known)
         values = instance_state(entity).dict
+        # Every query fills in the expired columns. A refresh also replaces all that have no pending change.
         names = values.keys() - state.dict.keys() - originals_of(state).keys()
-        if is_refresh := is_refresh or state in self._outdated.columns:
+        is_refresh = is_refresh or state in self._outdated.columns
+        if is_refresh:
             names |= list_unchanged_columns(state) & values.keys()
         if names:
             with self._outdated.comparing_versions([state]):
                 for name in names:
                     set_committed_value(known, name, values[name])
-            self.note_stored(known, names)
+            self.mark_stored(known, names)
         if is_refresh:
-            self._outdated.note_read([state])
+            self._outdated.mark_current([state])
 
     def adopt(self, model: ModelInfo[Any], entities: Sequence[Any], *, inserted: Collection[_State]) -> None:
         """Attach objects that were just written. They replace the objects of deleted rows with the same keys."""
@@ -97,31 +103,35 @@ class AsyncSessionRows:
                 if (former := self.get_known(entity)) is not None:
                     expunge_alone(self._session, former)
         self.join_loaded(model, entities)
-        self._tracker.note_keys(model, map(instance_state, entities))
+        self._tracker.detect_inexact_keys(model, map(instance_state, entities))
         mark_inserted(self._session, inserted)
-        if self._outdated.read_in_savepoint is not None:  # They show no other write, so no later rollback expires them.
+        # An inserted object shows no other write, so the rollback of a later savepoint need not expire it.
+        if self._outdated.read_in_savepoint is not None:
             self._outdated.read_in_savepoint.difference_update(inserted)
 
-    def note_replaced(self, former: Mapping[_State, dict[str, Any]]) -> None:
+    def remember_replaced(self, former: Mapping[_State, dict[str, Any]]) -> None:
         """Record the values that the rows of these objects had before a `put`. A rollback restores them."""
-        self._stored.note_former(former)
+        self._stored.remember_former_rows(former)
         self._outdated.columns.update(former)  # A trigger may have stored other values than the objects show.
 
-    def note_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
-        """Let an object show the row that a repository has deleted, as it was read just before."""
+    def mark_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
+        """Mark an object as deleted after a repository's DELETE, and let it show the row that was read just before."""
         state = instance_state(entity)
+        # Building an object takes time, so skip it if the row is as shown. That needs the types too, because 1 equals
+        # True.
         shown = tuple(map(state.dict.get, model.columns, repeat(NO_VALUE)))
         if rows and (model.documents or rows[0] != shown or [*map(type, rows[0])] != [*map(type, shown)]):
             (current,) = model.build(rows)
             self._copy_row(current, entity, is_refresh=True)
-        self._outdated.note_read([state])
-        self._stored.note_deleted(state)
+        self._outdated.mark_current([state])
+        self._stored.mark_deleted(state)
         mark_flushed(self._session, new=(), edited=[], deleted=[state])
 
     @contextmanager
     def collecting_loaded(self) -> Generator[set[_State]]:
         """Collect the objects that the queries of the block add to the session."""
-        outer, self._loaded = self._loaded, set()  # A listener may call a repository.
+        outer = self._loaded  # A listener may call a repository, whose read then runs inside this one.
+        self._loaded = set()
         try:
             yield self._loaded
         finally:
@@ -131,7 +141,7 @@ class AsyncSessionRows:
         """Return the objects with a version whose rows a repository statement may update."""
         if not statement.changes_versions or all(command == "DELETE FROM" for command, _ in statement.modifications):
             return []
-        concerned = self._tracker.concerned(statement, parameters)
+        concerned = self._tracker.list_concerned(statement, parameters)
         return [entity for entity in concerned if get_version(instance_state(entity)) is not NO_VALUE]
 
     def lock_versions(self, entities: list[Any]) -> StaleVersions:
@@ -145,60 +155,69 @@ class AsyncSessionRows:
             return StaleVersions()
         states = map(instance_state, self._session.identity_map.values())
         held = [state for state in states if state.mapper.common_parent(model.mapper)]
-        stored = bulk.lock_versions(self._session, model, criteria) if held else {}
+        if not held:
+            return StaleVersions()
+        stored = bulk.lock_versions(self._session, model, criteria)
         return self.compare_versions({state: stored[state.key] for state in held if state.key in stored})
 
     def compare_versions(self, stored: Mapping[_State, Any]) -> StaleVersions:
+        """Return the versions of those objects that differ from the `stored` versions of their rows."""
         stale = StaleVersions()
         for state, version in stored.items():
             stale.compare(state, version, is_outdated=state in self._outdated.columns)
         return stale
 
-    def read_again(
+    def refresh_written(
         self, statement: Statement, parameters: Parameters, rows: Sequence[Row], stale: StaleVersions | None
     ) -> None:
         """Refresh the session's objects whose rows a repository has written. A rollback undoes the refresh."""
         if statement.written:
-            self._read_again(self._tracker.written(statement, parameters, rows), stale or StaleVersions())
+            written = self._tracker.list_written(statement, parameters, rows)
+            self._refresh_after_write(written, stale or StaleVersions())
 
-    def read_keys_again(self, keys: Iterable[Any], stale: StaleVersions) -> None:
+    def refresh_written_keys(self, keys: Iterable[Any], stale: StaleVersions) -> None:
         """Refresh the objects with these identity keys, whose rows a bulk update has written."""
         stored: Any = self._session.identity_map
-        self._read_again([entity for entity in map(stored.get, keys) if entity is not None], stale)
+        self._refresh_after_write([entity for entity in map(stored.get, keys) if entity is not None], stale)
 
-    def _read_again(self, written: list[Any], stale: StaleVersions) -> None:
+    def _refresh_after_write(self, written: list[Any], stale: StaleVersions) -> None:
+        # A flush listener has called the repository. A refresh would erase the changes that the flush is writing.
         if self._outdated.is_flushing:
             return
-        if not self._session.autoflush:  # An object with a pending change keeps it, and then conflicts.
+        # Without autoflush, an object may still have a pending change. It keeps that change and its old version, and so
+        # conflicts when it is flushed.
+        if not self._session.autoflush:
             written = [entity for entity in written if not _has_changes(entity) and entity not in self._session.deleted]
         if not written:
             return
-        self._stored.note_written(written)
+        self._stored.remember_before_write(written)
         with self._outdated.keeping_versions(stale):
-            self._tracker.read_again(written)
-            self._outdated.note_read([*map(instance_state, written)])
+            self._tracker.refresh_or_expunge(written)
+            self._outdated.mark_current([*map(instance_state, written)])
+        # The refresh has expunged the objects of deleted rows. If the savepoint fails, those rows exist again.
         if self._session.in_nested_transaction():
             for entity in written:
                 if entity not in self._session:
                     self._transaction.objects.scopes.on_rollback(partial(self._session.add, entity))
 
-    def note_stored(self, entity: Any, reloaded: Collection[str] | None = None) -> None:
-        """Record an object's current state, or the `reloaded` attributes, as the state stored in the database."""
-        if reloaded is not None:
-            keep_equal_documents(instance_state(entity), reloaded)
-        self._tracker.note(entity, reloaded)
-        if reloaded is not None:
+    def mark_stored(self, entity: Any, refreshed: Collection[str] | None = None) -> None:
+        """Record an object's current values, or only those of the `refreshed` attributes, as the stored ones."""
+        if refreshed is not None:
+            keep_equal_documents(instance_state(entity), refreshed)
+        self._tracker.track(entity, refreshed)
+        if refreshed is not None:
             self.confirm_version(instance_state(entity))
 
     def confirm_version(self, state: _State) -> None:
+        """Record the version that was just read, which may be uncommitted if this transaction has written."""
         if state.manager.mapper.version_id_col is not None:
-            self._stored.note_version(state, is_committed=not self._transaction.connection.has_written)
+            self._stored.confirm_version(state, is_committed=not self._transaction.connection.has_written)
 
-    def note_loaded(self, state: InstanceState[Any]) -> None:
+    def track_loaded(self, state: InstanceState[Any]) -> None:
         """Record an object that a query has added to the session."""
         mapper = state.manager.mapper  # The first use of `state.mapper` takes several times as long.
         if mapper not in self._tracker.plain_mappers:
-            self._tracker.note(state.obj())
+            self._tracker.track(state.obj())
         if self._loaded is not None:
             self._loaded.add(state)
         if self._outdated.read_in_savepoint is not None:
