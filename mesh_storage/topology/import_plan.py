@@ -43,7 +43,7 @@ CHUNK_SIZE = 2000
 type _Link = tuple[str, str, Record]
 """The ids of a route's source and target, and its record."""
 _FOREIGN_KEYS = {"meshes": (), "nodes": ("mesh_id",), "routes": ("source_node_id", "target_node_id")}
-_ANY_MESH = sentinel("_ANY_MESH")
+_ANY_MESH: Any = sentinel("_ANY_MESH")
 _NAME_AS_ADDRESS = "a new node gets its name as the address, unless you pass --column ip_address=HEADER"
 _SHARED_NAME = "new nodes share a name with nodes of other meshes: {}; use their ids for heartbeats and messages"
 _IN_A_MESH = "names match existing nodes of a mesh: {}; pass --mesh to import the file as a separate mesh"
