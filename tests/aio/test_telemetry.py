@@ -124,4 +124,5 @@ def test_async_repository_methods_are_coroutines_except_known_exceptions() -> No
     assert {name for name, method in methods if not inspect.iscoroutinefunction(method)} == STREAMS | {
         "group",
         "fallback_reasons",
+        "session",
     }

@@ -67,6 +67,7 @@ def list_writes(name, kind, model, make, *, written, deleted):
             # A DELETE has no ORDER BY. Since PostgreSQL 17, it may pass once over another index that contains the id.
             linear=(model.__tablename__,),
         ),
+        Case(f"{name}.patch", lambda repo, rows: repo.patch(rows.id(kind), {"status": "STATUS_X"}), written),
         Case(f"{name}.update", lambda repo, _, entity: repo.update(entity), written, setup=load_and_change),
         Case(
             f"{name}.update_many",

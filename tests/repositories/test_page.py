@@ -32,6 +32,6 @@ def test_page_is_serialized_with_its_cursor(items: list[Any], model: Any) -> Non
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as client:
             return (await client.get("/")).json()
 
-    expected = {"items": items, "next": "cursor"}
+    expected = {"items": items, "next": "cursor", "total": None}
     assert asyncio.run(request()) == expected
     assert json.loads(TypeAdapter(model or Any).dump_json(page)) == expected
