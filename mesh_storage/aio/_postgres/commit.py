@@ -6,6 +6,8 @@
 2. `_commit_on_server` sends the COMMIT. If that fails, it records whether the work may be stored anyway.
 3. `_finish` updates the objects, which never changes what the server has stored.
 
+If the transaction has not connected yet, `_commit_unconnected` replaces steps 2 and 3.
+
 `mesh_storage/_postgres/transaction/states.py` states the rules of a commit, and docs/architecture.md describes what
 each step does to objects.
 """
@@ -91,6 +93,7 @@ async def _commit_unconnected(transaction: AsyncTransaction) -> bool:
         await transaction.connect()
         return False
     options.after(now() - transaction.block_began_at)  # This raises if the timeout has expired.
+    # `_finish` does not run for this commit, so update the objects as it would.
     transaction.objects.mark_committed()
     if transaction.session is not None:
         await call_sqlalchemy(transaction.session.lifecycle.follow_commit, transaction.commits.is_last)
