@@ -61,16 +61,19 @@ class BatchLookup:
 
     def bind(self, keys: Sequence[Row]) -> Bound:
         """Return the statement for encoded keys."""
-        return self._query.bound(dict(zip(self._parameters, map(list, zip(*keys, strict=True)), strict=True)))
+        arrays = map(list, zip(*keys, strict=True))  # Each column of the key has one.
+        return self._query.bound(dict(zip(self._parameters, arrays, strict=True)))
 
     @staticmethod
     def split(count: int, rows: list[Row]) -> Sequence[Row | None]:
         """Return the row for each of `count` keys: an empty one if none matches, and None if several may match."""
-        if len(rows) == _MAX_ROWS:
+        if len(rows) == _MAX_ROWS:  # The limit may have cut off a row of any key.
             return [None] * count
         found: list[Row | None] = [()] * count
         for *columns, number in rows:
-            found[number - 1] = tuple(columns) if found[number - 1] == () else None
+            index = number - 1  # WITH ORDINALITY counts from 1.
+            is_first_match = found[index] == ()
+            found[index] = tuple(columns) if is_first_match else None
         return found
 
 
@@ -84,6 +87,7 @@ class UniqueColumn:
         self._value_class = value_class
         self._send = model.values[attribute].send
         rows = model.selected.where(_compare(column, sa.bindparam(_VALUE, type_=column.type)))
+        # A second row shows that the database lacks the unique constraint that the model declares.
         self._query = model.query(rows.limit(sa.literal_column("2")), plan=Plan.ONE_ROW)
 
     def encode(self, parameter: sa.BindParameter[Any]) -> Any:
@@ -114,8 +118,13 @@ def match_unique(model: ModelInfo[Any], criterion: Any) -> tuple[UniqueColumn, A
     left, right = criterion.left, criterion.right
     if right.__class__ is not sa.BindParameter or not isinstance(left, sa.Column):
         return None
-    column = _find_unique_column(model, left.name) if left.table is model.table else None
-    if column is None or (sent := column.encode(right)) is None:
+    if left.table is not model.table:
+        return None
+    column = _find_unique_column(model, left.name)
+    if column is None:
+        return None
+    sent = column.encode(right)
+    if sent is None:
         return None
     return column, sent
 
@@ -124,7 +133,7 @@ def match_unique(model: ModelInfo[Any], criterion: Any) -> tuple[UniqueColumn, A
 def _find_unique_column(model: ModelInfo[Any], name: str) -> UniqueColumn | None:
     for attribute, column in model.columns.items():
         if column.name == name and (value_class := _find_value_class(column.type)):
-            with suppress(InvalidInputError):  # The column is not unique.
+            with suppress(InvalidInputError):  # `unique` raises this if the column is not unique.
                 preparer_of(model).columns.unique([getattr(model.model, attribute)])
                 return UniqueColumn(model, attribute, value_class)
     return None

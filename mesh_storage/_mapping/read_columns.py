@@ -44,10 +44,12 @@ def list_compared_columns(query: sa.Select[Any]) -> ReadColumns:
 
 def _may_read_any_column(part: Any) -> bool:
     if isinstance(part, sa.ColumnClause):
-        if part.is_literal:
+        if part.is_literal:  # `count(*)` and `SELECT 1` read no column, but other literal SQL may read any.
             return part.name != "*" and not part.name.isdecimal()
         return part.table is None  # `column("documents")` may name a whole row.
     if isinstance(part, sa.Function):
+        # A qualified name, as in `func.app.lower()`, may be the application's function.
         return bool(part.packagenames) or part.name.lower() not in _PURE_FUNCTIONS
+    # A construct of the application or of another library may compile to any SQL.
     is_custom = not part.__class__.__module__.startswith("sqlalchemy.")
     return is_custom or isinstance(part, (sa.TextClause, TableValuedColumn))

@@ -101,7 +101,7 @@ def _execute(
 
 
 def _lock_rows(session: Session, model: ModelInfo[Any], conditions: Sequence[Any], *columns: Any) -> list[Any]:
-    rows = model.locked(model.entities.add_columns(*columns).where(*conditions).order_by(*model.key_attributes), True)
+    rows = model.add_lock(model.entities.add_columns(*columns).where(*conditions).order_by(*model.key_attributes), True)
     return fetch_unique(session.execute(rows.options(*load_all_columns(model))))
 
 

@@ -21,20 +21,23 @@ def is_fully_loaded(plain: PlainModel, state: _State) -> bool:
     """Return whether the library has read all columns of a detached object, and none of its relationships."""
     model = plain.model
     values = state.dict
-    known = get_documents(state).keys() | originals_of(state).keys()
+    # A document that has neither a fingerprint nor an assignment may have been changed in place without a trace.
+    tracked = get_documents(state).keys() | originals_of(state).keys()
+    if state.class_ is not model.model or not state.detached or state.was_deleted:
+        return False
+    if plain.has_fetched_columns or vars(state).get("parents"):
+        return False
     return (
-        state.class_ is model.model
-        and state.detached
-        and not (state.was_deleted or plain.has_fetched_columns or vars(state).get("parents"))
-        and model.has_only_columns(values)
+        model.has_only_columns(values)
         and values.keys() >= model.columns.keys()
-        and all(name in known or values[name] is None for name in model.documents)
+        and all(name in tracked or values[name] is None for name in model.documents)
     )
 
 
 def list_differing(state: _State, row: Values) -> Values:
     """Return the object's values that its row does not have."""
-    return find_changes(model_of(state.class_), {name: state.dict[name] for name in row}, row)
+    values = {name: state.dict[name] for name in row}
+    return find_changes(model_of(state.class_), values, row)
 
 
 def mark_written(model: ModelInfo[Any], state: _State) -> None:

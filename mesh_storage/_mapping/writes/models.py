@@ -25,19 +25,22 @@ class PlainModel:
         mapper = model.mapper
         self.declarations = _count_declarations(model)
         self.links = {link.key: link for link in mapper.relationships if not link.viewonly}
+        """The relationships that a flush follows, by attribute name."""
         incoming = [link for base in mapper.iterate_to_root() for link in list_incoming(base)]
-        self.is_supported = model.has_one_table and not any(_find_obstacles(model, [*self.links.values(), *incoming]))
+        all_links = [*self.links.values(), *incoming]
+        self.is_supported = model.has_one_table and not any(_find_obstacles(model, all_links))
         if not self.is_supported:
             return
         self.columns = preparer_of(model).columns
         # If such a column changes, a flush also changes the foreign keys of the session's other objects.
-        referenced = {source for link in (*self.links.values(), *incoming) for source, _ in link.synchronize_pairs}
+        referenced = {source for link in all_links for source, _ in link.synchronize_pairs}
         self.updatable = {
             name
             for name, column in model.columns.items()
             if name in self.columns.writable and name not in (*model.keys, self.columns.version)
             if column not in referenced
         }
+        """The attributes that a precompiled UPDATE may change."""
         self.generated_keys = {name for name in model.keys if _is_generated(model.columns[name])}
         self.required = self.columns.required.union(model.keys) - self.generated_keys
         self.storing_none = self.columns.json_nulls
@@ -51,6 +54,7 @@ class PlainModel:
         """The attributes that an INSERT sends only if they have a value."""
         self._always_inserted = frozenset(model.columns).difference(self.defaulted)
         self.has_fetched_columns = any(is_fetched(column, model) for column in model.columns.values())
+        """Whether an UPDATE expires a column, which then takes another query to read."""
         self.returned_early = frozenset(name for name in model.columns if _is_returned_early(name, model))
         """The attributes that an UPDATE returns, although a flush would expire them. That saves a query."""
         self._children = {name for name, link in self.links.items() if link.direction is not MANYTOONE}
@@ -81,6 +85,7 @@ class PlainModel:
         for name, original in originals_of(state).items():
             if name in self.links and state.session_id is not None:  # The plan of the flush follows these.
                 continue
+            # Leave it to a flush if the attribute is not a plain column, was removed with `del`, or is set to SQL.
             if name not in self.updatable or name not in values or is_sql(values[name].__class__):
                 return None
             if self.model.columns[name].type.compare_values(values[name], original) is not True:
@@ -107,9 +112,8 @@ def find_plain_model(model: ModelInfo[Any]) -> PlainModel | None:
 def is_fetched(column: sa.Column[Any], model: ModelInfo[Any]) -> bool:
     """Return whether an UPDATE expires a column that a trigger sets. RETURNING would miss an AFTER trigger's value."""
     mapper = model.mapper
-    is_returned = (
-        column.computed is not None or column is mapper.version_id_col or mapper.base_mapper.eager_defaults is True
-    )
+    is_eager = mapper.base_mapper.eager_defaults is True
+    is_returned = column.computed is not None or column is mapper.version_id_col or is_eager
     return column.server_onupdate is not None and column.onupdate is None and not is_returned
 
 
@@ -132,6 +136,7 @@ def _count_declarations(model: ModelInfo[Any]) -> tuple[int, ...]:
 
 
 def _find_obstacles(model: ModelInfo[Any], links: list[RelationshipProperty[Any]]) -> Iterator[object]:
+    """Yield one value for each feature that needs SQLAlchemy's flush. It is true if the model has that feature."""
     mapper = model.mapper
     yield len(mapper.column_attrs) != len(model.columns)  # A flush expires a `column_property`.
     yield any(len(attribute.columns) > 1 for attribute in mapper.column_attrs)
@@ -141,17 +146,17 @@ def _find_obstacles(model: ModelInfo[Any], links: list[RelationshipProperty[Any]
     yield not mapper.base_mapper.batch or mapper.legacy_is_orphan
     yield any(link.post_update for link in links)
     yield any(is_sql(value.__class__) for value in list_dataclass_defaults(mapper).values())
-    if (version := mapper.version_id_col) is not None:
-        yield not any(version is column for column in model.columns.values())
+    version = mapper.version_id_col
+    if version is not None:
+        yield not any(version is column for column in model.columns.values())  # No attribute shows the version.
         # Without a generator, the application may assign the versions itself.
         yield not mapper.version_id_generator and (version.server_default is None or version.onupdate is not None)
     yield any(_is_loaded_eagerly(column, model) for column in model.columns.values())
     for column in model.table.c:
         yield not has_fast_type(column.type) and (column.default is not None or column.onupdate is not None)
         yield not _is_plain_default(column.onupdate)
-        yield not _is_plain_default(column.default) and not (
-            column.primary_key and isinstance(column.default, sa.Sequence)
-        )
+        is_key_sequence = column.primary_key and isinstance(column.default, sa.Sequence)
+        yield not _is_plain_default(column.default) and not is_key_sequence
 
 
 def _is_plain_default(default: Any) -> bool:
@@ -172,6 +177,7 @@ def _is_generated(column: sa.Column[Any]) -> bool:
 
 
 def _follows_deletion(link: RelationshipProperty[Any]) -> bool:
+    """Return whether deleting an object makes a flush load or write the other side of this relationship."""
     if link.direction is MANYTOONE:
         return link.cascade.delete or link.cascade.delete_orphan
     return not link.passive_deletes

@@ -70,7 +70,9 @@ class RowStatement:
         self.assigned: list[Parameter] = []
         """The parameters whose values come from attributes."""
         self.defaults: list[Parameter] = []
+        """The parameters whose values come from a column's default in Python."""
         self.default_functions: list[Callable[[None], Any]] = []
+        """For each of `defaults`, the function that returns its value. It gets None as its execution context."""
         self.version: Parameter | None = None
         """The parameter for the new version, if the model generates it in Python."""
         self.conditions: list[Parameter] = []
@@ -78,7 +80,7 @@ class RowStatement:
         self.returned: dict[str, Callable[[Any], Any] | None] = {}
         """The attributes in the RETURNING clause, each with the function that converts its value."""
         self.matched_keys: tuple[str, ...] = ()
-        """Those of them that only pair each result with its row, which keeps the key in the caller's form."""
+        """The key attributes that are returned only to pair each result with its row. The caller's values are kept."""
 
     def bind(self, values: dict[Parameter, list[Any]], count: int) -> list[Sequence[Any]]:
         """Return the parameter values of each row, in the order of the placeholders."""
@@ -86,34 +88,37 @@ class RowStatement:
         for parameter, column in values.items():
             columns[parameter.name] = parameter.encode(column)
         ordered = self.statement.numbered.values(columns)
-        return [*zip(*ordered, strict=True)] if ordered else [()] * count
+        if not ordered:  # The statement has no parameters, as when every column gets its default on the server.
+            return [()] * count
+        return [*zip(*ordered, strict=True)]
 
     def _create_parameter(self, kind: str, column: Any) -> Parameter:
         # A column's own name could be that of another parameter, or contain a character such as `%`.
         position = [*self.model.table.c.keys()].index(column.key)
         return Parameter(internal(kind, position), column, self._attributes.get(column))
 
-    def _assign(self, column: Any) -> Any:
+    def _bind_attribute(self, column: Any) -> Any:
         self.assigned.append(self._create_parameter("value", column))
         return self.assigned[-1].placeholder
 
-    def _generate_version(self, column: Any) -> Any:
+    def _bind_new_version(self, column: Any) -> Any:
         self.version = self._create_parameter("value", column)
         return self.version.placeholder
 
     def _apply_default(self, column: Any, default: Any) -> Any:
+        """Return a default's SQL, whose result the statement then returns, or else a placeholder for its value."""
         if default.is_clause_element:
-            self._return(column)
+            self._add_to_returning(column)
             return default.arg.self_group()
         self.defaults.append(self._create_parameter("value", column))
         self.default_functions.append(default.arg if default.is_callable else lambda _: default.arg)
         return self.defaults[-1].placeholder
 
-    def _return(self, column: Any) -> None:
+    def _add_to_returning(self, column: Any) -> None:
         if column in self._attributes:
             self.returned[self._attributes[column]] = reader(column.type)
 
-    def _find_row(self, *, compares_version: bool) -> list[Any]:
+    def _build_row_conditions(self, *, compares_version: bool) -> list[Any]:
         mapper = self.model.mapper
         columns: list[Any] = [*mapper.primary_key]
         if compares_version:
@@ -125,16 +130,14 @@ class RowStatement:
         """Compile SQL, and keep the values of the parameters that SQL defaults have brought along."""
         kind = {"binary": False, "writes": True, "of_arrays": False, "returned": None}
         query = Query(element, self.model.table.name, plan=self._limit_plan(plan), **kind)
-        own = {
-            parameter.name
-            for parameter in (*self.assigned, *self.defaults, *self.conditions, self.version)
-            if parameter
-        }
+        parameters = (*self.assigned, *self.defaults, *self.conditions, self.version)
+        own = {parameter.name for parameter in parameters if parameter}
         _, values = query.bound({})
         self._constants = {name: value for name, value in values.items() if name not in own}
         return query.statement
 
     def _limit_plan(self, plan: Plan) -> Plan:
+        """Leave the plan to PostgreSQL for an application's table, whose indexes the library does not know."""
         return plan if self.model.is_library_table else Plan.FREE
 
 
@@ -155,7 +158,7 @@ class Insert(RowStatement):
         if self.takes_many_rows and self.returned and not self.has_generated_key:
             self.matched_keys = model.keys
             for column in mapper.primary_key:
-                self._return(column)
+                self._add_to_returning(column)
         self._compile_parts(values)
 
     def _choose_values(self, given: frozenset[str]) -> dict[Any, Any]:
@@ -166,45 +169,49 @@ class Insert(RowStatement):
         values: dict[Any, Any] = {}
         for column in model.table.c:
             if column is mapper.version_id_col and mapper.version_id_generator:
-                values[column] = self._generate_version(column)
+                values[column] = self._bind_new_version(column)
             elif self._attributes.get(column) in given:
-                values[column] = self._assign(column)
+                values[column] = self._bind_attribute(column)
             elif column in dataclass_defaults:
                 values[column] = self._apply_default(column, sa.ColumnDefault(dataclass_defaults[column]))
             elif column.default is not None and not column.default.is_sequence:
                 values[column] = self._apply_default(column, column.default)
             elif column.default is not None and not column.default.optional:
                 values[column] = column.default.next_value()
-                self._return(column)
-            elif column.server_default is not None or column.primary_key:
-                self._return(column)
+                self._add_to_returning(column)
+            elif column.server_default is not None or column.primary_key:  # The server fills in the omitted column.
+                self._add_to_returning(column)
         return values
 
     def _can_match_results(self) -> bool:
+        """Return whether each row that an INSERT of several rows returns can be paired with its object."""
         model = self.model
         if not self.has_generated_key:
             return all(map(_identifies_result, model.mapper.primary_key))
+        # The server generates the keys, which tell the order of the rows only if they are ascending integers.
         key: Any = model.table.autoincrement_column
         if len(model.keys) > 1 or key is None or not isinstance(key.type, sa.Integer):
             return False
         sequence = key.identity or key.default
         if sequence is None:
             return key.server_default is None
-        return isinstance(sequence, (sa.Identity, sa.Sequence)) and (sequence.increment or 1) > 0 and not sequence.cycle
+        if not isinstance(sequence, (sa.Identity, sa.Sequence)):
+            return False
+        return (sequence.increment or 1) > 0 and not sequence.cycle
 
     def _compile_parts(self, values: dict[Any, Any]) -> None:
+        """Compile the INSERT of one row in three parts, so that `repeat_row` can repeat the middle one."""
         quoting = dialect().identifier_preparer
         model = self.model
-        if not values:
+        if not values:  # VALUES needs at least one column.
             values = {model.mapper.primary_key[0]: sa.literal_column("DEFAULT")}
         names = ", ".join(map(quoting.format_column, values))
         returned = ", ".join(quoting.format_column(model.columns[name]) for name in self.returned)
         self._head = f"INSERT INTO {quoting.format_table(model.table)} ({names}) VALUES "
         self._row = self._compile(sa.tuple_(*values.values())).sql.decode()
         self._tail = f" RETURNING {returned}" if returned else ""
-        self.statement = compile_text(
-            self._head + self._row + self._tail, model.table.name, self._limit_plan(Plan.FORCED)
-        )
+        sql = self._head + self._row + self._tail
+        self.statement = compile_text(sql, model.table.name, self._limit_plan(Plan.FORCED))
 
     @lru_cache(maxsize=64)  # noqa: B019 - the limit bounds the instances that this keeps alive
     def repeat_row(self, count: int) -> Statement:
@@ -253,16 +260,16 @@ class Update(RowStatement):
         values: dict[Any, Any] = {}
         for column in self.model.table.c:
             if column is mapper.version_id_col and mapper.version_id_generator:
-                values[column] = self._generate_version(column)
+                values[column] = self._bind_new_version(column)
             elif self._attributes.get(column) in changed:
-                values[column] = self._assign(column)
+                values[column] = self._bind_attribute(column)
             elif column.onupdate is not None:
                 values[column] = self._apply_default(column, column.onupdate)
             elif is_fetched(column, self.model) and column in self._attributes:
                 self.expired.append(self._attributes[column])
             elif column.server_onupdate is not None or column is mapper.version_id_col:
-                self._return(column)
-        conditions = self._find_row(compares_version=mapper.version_id_col is not None)
+                self._add_to_returning(column)
+        conditions = self._build_row_conditions(compares_version=mapper.version_id_col is not None)
         update = sa.update(self.model.table).where(*conditions).values(values)
         if self.returned:
             update = update.returning(*(self.model.columns[name] for name in self.returned))
@@ -276,7 +283,7 @@ class Delete(RowStatement):
 
     def __init__(self, plain: PlainModel, *, compares_version: bool) -> None:
         super().__init__(plain)
-        conditions = self._find_row(compares_version=compares_version)
+        conditions = self._build_row_conditions(compares_version=compares_version)
         self.statement = self._compile(sa.delete(self.model.table).where(*conditions))
 
 

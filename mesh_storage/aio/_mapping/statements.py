@@ -310,15 +310,15 @@ class AsyncPrecompiledReader[M]:
         return await self._transaction.fetch_all(*listing.primary_keys())
 
     async def count(self, criteria: Sequence[Criterion], build_query: Callable[[], Bound] | None = None) -> int:
-        query = self._model.matching("count", criteria) if build_query is None else build_query()
+        query = self._model.bind_matching("count", criteria) if build_query is None else build_query()
         ((count,),) = await self._transaction.fetch_all(*query)
         return int(count)
 
     async def exists(self, criteria: Sequence[Criterion]) -> bool:
-        return bool(await self._transaction.fetch_all(*self._model.matching("exists", criteria)))
+        return bool(await self._transaction.fetch_all(*self._model.bind_matching("exists", criteria)))
 
     async def find_keys(self, criteria: Sequence[Criterion]) -> Sequence[Row]:
-        return await self._transaction.fetch_all(*self._model.matching("keys", criteria))
+        return await self._transaction.fetch_all(*self._model.bind_matching("keys", criteria))
 
     def _build(self, model: ModelInfo[Any], rows: Sequence[Row], for_update: RowLock) -> Iterable[Any]:  # noqa: ARG002 - for subclasses
         return model.load(rows)
