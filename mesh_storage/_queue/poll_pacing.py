@@ -32,7 +32,7 @@ class PollPacing:
         self._sampled_at = clock.now()
         self._cpu_s = time.process_time()
 
-    def note_poll(self, seconds: float, waiters: int) -> None:
+    def adjust_pause(self, seconds: float, waiters: int) -> None:
         """Adjust the pause after a poll that has taken this long."""
         self._poll_s += (min(seconds, INTERVAL_S) - self._poll_s) / 16
         self._sample_load()

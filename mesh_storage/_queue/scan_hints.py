@@ -84,7 +84,7 @@ class LowWaterMarks:
         mark = self._known.get(queue)
         return BEGINNING if mark is None or clock.now() >= mark.rescan_at else mark.first
 
-    def note(self, queue: str | int, first: DuePosition, begun: DuePosition, rows: int, seconds: float) -> None:
+    def record_scan(self, queue: str | int, first: DuePosition, begun: DuePosition, rows: int, seconds: float) -> None:
         """Record a scan's earliest delivery, starting point, row count and duration.
 
         If scans from the beginning of the index are repeatedly slow, they are run less often. The backoff grows until

@@ -57,7 +57,7 @@ WRITES = [
         2 * ITEMS,
         lookahead=2 * LOOKAHEAD,
     ),
-    consume("attempt", lambda queue, rows: queue.attempt(rows.leases("msg", "worker")[0])),
+    consume("count_attempt", lambda queue, rows: queue.count_attempt(rows.leases("msg", "worker")[0])),
     consume("requeue_uncounted", lambda queue, rows: queue.requeue_uncounted(rows.leases("msg", "worker")[0], DAY)),
     *list_bulk("of one receiver"),
     *list_bulk("of a fleet"),

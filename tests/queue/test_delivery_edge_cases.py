@@ -158,7 +158,7 @@ def test_claim_finds_late_commit_soon_after_one_slow_scan(
 def test_scan_position_cache_holds_at_most_1000_receivers() -> None:
     made = LowWaterMarks()
     for number in range(5000):
-        made.note(str(number), DuePosition(datetime(2026, 1, 1, 12, tzinfo=UTC)), BEGINNING, 1, 0.001)
+        made.record_scan(str(number), DuePosition(datetime(2026, 1, 1, 12, tzinfo=UTC)), BEGINNING, 1, 0.001)
     assert len(made._known) <= 1000
 
 

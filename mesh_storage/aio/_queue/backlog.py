@@ -52,7 +52,7 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
         """
         begin = backlog_sql.check_listing(state, newest_first=newest_first)
         build = partial(backlog_sql.list_open, state, of_one=receiver is not None, newest_first=newest_first)
-        return await self._in_order(build, receiver, begin, backlog_sql.read_open).page(after, limit)
+        return await self._paginate_in_order(build, receiver, begin, backlog_sql.read_open).page(after, limit)
 
     @reads
     async def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
@@ -139,10 +139,13 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
     @reads
     async def backlog(self, receiver: str | None = None) -> Backlog:
         """Count the unacknowledged deliveries of one receiver, or of all receivers."""
-        parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}
-        (row,) = await self._transaction.fetch_all(
-            backlog_sql.BACKLOG_OF_ALL if receiver is None else backlog_sql.BACKLOG, parameters
-        )
+        if receiver is None:
+            statement = backlog_sql.BACKLOG_OF_ALL
+            parameters = {}
+        else:
+            statement = backlog_sql.BACKLOG
+            parameters = {"receiver": check_receiver("receiver", receiver)}
+        (row,) = await self._transaction.fetch_all(statement, parameters)
         return backlog_sql.read_backlog(row)
 
     def _paginate_results(self, message_id: str) -> AsyncPaginator[Result]:
@@ -159,6 +162,7 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
             # miss a delivery that is settled between them.
             rows = await self._transaction.fetch_all(outcomes.OPEN, parameters)
             rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored_at})
+            # Both queries return a delivery that was settled between them. Its later row wins.
             latest = {receiver: (receiver, *outcome, message_id) for receiver, *outcome in rows}
             return sorted(latest.values())[:number]
 
@@ -166,9 +170,9 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
 
     def _paginate_dead(self, receiver: str | None) -> AsyncPaginator[Delivery]:
         build = partial(backlog_sql.list_dead, of_one=receiver is not None)
-        return self._in_order(build, receiver, 0, claim_sql.read_delivery)
+        return self._paginate_in_order(build, receiver, 0, claim_sql.read_delivery)
 
-    def _in_order(
+    def _paginate_in_order(
         self, build: Callable[..., Statement], receiver: str | None, begin: int, read: Callable[[Row], Delivery]
     ) -> AsyncPaginator[Delivery]:
         """Return a paginator that starts after sequence number `begin` and skips deliveries of deleted messages."""

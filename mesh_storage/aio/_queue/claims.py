@@ -135,6 +135,7 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         if scan_hints.low_water_marks(self._transaction.connection).has_met_hidden:
             # Undo the claim of another tenant's delivery before any other transaction can see it.
             self._transaction.require_transaction()
+        # On Citus, one statement claims for one receiver. There is no shard map on a single server.
         if len(receivers) == 1 or (shards := await load_shard_map(self._transaction)) is None:
             return await self._claim(receivers, limit, parameters)
         return await self._claim_from_workers(shards.receivers.group(receivers), limit, parameters)
@@ -146,7 +147,8 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         transaction = self._transaction
         monitor = transaction.pool.workers
         # An error would abort the caller's transaction, whereas a direct call is simply retried.
-        workers = groups.keys() - await monitor.find_failed(groups, fresh=transaction.checkout.needs_begin)
+        failed = await monitor.find_failed(groups, fresh=transaction.checkout.needs_begin)
+        workers = groups.keys() - failed
         receivers = [name for worker in workers for name in groups[worker]]
         claimed: list[Claimed] = []
         try:
@@ -155,15 +157,17 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         except UnavailableError:
             if not claimed or transaction.checkout.needs_begin or not transaction.is_reusable():
                 raise
-            transaction.clear_failure()  # Each claim has committed by itself, so the caller must receive those leases.
+            # A worker has failed partway through a direct call. Each earlier claim has committed by itself, so the
+            # caller must receive those leases.
+            transaction.clear_failure()
         return sorted(claimed, key=attrgetter("due_at"))
 
     async def _claim_one_by_one(
         self, claimed: list[Claimed], receivers: list[str], limit: int, parameters: dict[str, Any]
     ) -> None:
         """Add deliveries to `claimed`, with one statement for each receiver that has due deliveries."""
-        # Other workers may be claiming the earliest deliveries. Each round therefore examines more deliveries than the
-        # previous round.
+        # Other consumers may be claiming the earliest deliveries. Each round therefore examines more deliveries than
+        # the previous round.
         for ahead in (0, claim_sql.AHEAD, 2 * MAX_ROWS):
             scan_limit = limit + ahead
             due = await self._transaction.fetch_all(
@@ -201,14 +205,18 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
             locked = await self._scan(statement, parameters | bounds)
             seconds = clock.now() - started
             if locked:
-                marks.note(queue, DuePosition(locked[0].due_at, locked[0].seq), floor, len(locked), seconds)
+                marks.record_scan(queue, DuePosition(locked[0].due_at, locked[0].seq), floor, len(locked), seconds)
             elif floor == BEGINNING and seconds > scan_hints.LONG_S:
+                # A slow scan that found nothing has probably read many dead index entries. Set the mark to the time at
+                # which it began, so that the next scans skip them.
                 before = await self._fetch_value(claim_sql.BEFORE, seconds=clock.now() - started)
-                marks.note(queue, DuePosition(before), floor, 0, seconds)
+                marks.record_scan(queue, DuePosition(before), floor, 0, seconds)
             leased = [claim for claim in locked if claim.outcome == "leased"]
             claimed |= {(claim.delivery.receiver, get_message_id(claim.delivery)): claim for claim in leased}
             remaining = limit - len(claimed)
             if any(claim.outcome == "dead" for claim in locked):
+                # The scan has dead-lettered deliveries that had no attempts left. If that happens a second time, many
+                # more may follow, so handle them in bulk.
                 if has_buried:
                     await self._bury_exhausted(receivers, remaining, parameters["max_attempts"])
                 has_buried = True
@@ -224,6 +232,8 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
                     has_swept = True
                 has_discarded = True
             elif len(locked) < requested and (floor == BEGINNING or not marks.restart_scan(queue)):
+                # The scan has reached the last due delivery. If it began at a mark, it may have missed one that was
+                # committed late, so the loop ends only if a scan from the beginning is not allowed yet.
                 break
         # Sort by due time, because a later scan may have found deliveries that became due before those of the first
         # scan.
@@ -251,17 +261,20 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
 
         If a delivery without a visible message must stay, its claim is undone.
         """
-        expired = [_identity(claim) for claim in undeliverable if claim.outcome == "expired"]
+        expired = [_identify_claim(claim) for claim in undeliverable if claim.outcome == "expired"]
         gone = [claim for claim in undeliverable if claim.outcome == "gone"]
         removed: list[Row] = []
         if gone and await self._may_hide_messages():
+            # Under row-level security, a message that looks deleted may belong to another tenant.
             scan_hints.low_water_marks(self._transaction.connection).has_met_hidden = True
         else:
-            removed = await self._discard(delete_sql.discard_orphaned, [*map(_identity, gone)])
+            removed = await self._discard(delete_sql.discard_orphaned, [*map(_identify_claim, gone)])
         if len(removed) < len(gone):
+            # Return each remaining delivery to its state before the claim, and take back the attempt.
             for has_lapsed, state, added in ((False, "queued", counted.queued), (True, "leased", counted.lapsed)):
-                if claims := [(*_identity(claim), claim.due_at) for claim in gone if claim.has_lapsed == has_lapsed]:
-                    await self._for_claims(delete_sql.release_orphaned, claims, state=state, counted=added)
+                claims = [(*_identify_claim(claim), claim.due_at) for claim in gone if claim.has_lapsed == has_lapsed]
+                if claims:
+                    await self._run_on_claims(delete_sql.release_orphaned, claims, state=state, counted=added)
         return len(removed) + await self._discard_expired(expired)
 
     async def _may_hide_messages(self) -> bool:
@@ -275,13 +288,14 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         this method searches for them only if the last claim found at least one.
         """
         if any(claim.outcome == "gone" for claim in met) and not await self._may_hide_messages():
-            many_receivers, receiver = await self._receiver_parameter(receivers)
+            many_receivers, receiver = await self._bind_receivers(receivers)
             parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT}
             orphaned = await self._transaction.fetch_all(
                 delete_sql.find_orphaned(many_receivers=many_receivers), parameters
             )
             await self._discard(delete_sql.discard_orphaned, orphaned)
-        return await self._discard_expired(await self._find_expired(receivers))
+        expired = await self._find_expired(receivers)
+        return await self._discard_expired(expired)
 
     async def _find_expired(self, receivers: list[str]) -> list[Row]:
         """Return up to `_SWEEP_LIMIT` expired deliveries of the receivers.
@@ -289,7 +303,7 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         One index has all expired deliveries, and another has those of the receivers. Either may have far more, so both
         are searched with a growing limit until one search is complete.
         """
-        many_receivers, receiver = await self._receiver_parameter(receivers)
+        many_receivers, receiver = await self._bind_receivers(receivers)
         searches = [(outcomes.search_own(many_receivers=many_receivers), receiver)]
         if await is_single_server(self._transaction):
             searches.insert(0, (outcomes.SEARCH_EXPIRED, receivers))
@@ -305,12 +319,12 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
 
     async def _bury_exhausted(self, receivers: list[str], wanted: int, max_attempts: int) -> None:
         """Dead-letter deliveries that have no attempts left, until `wanted` claimable deliveries are found."""
-        many_receivers, receiver = await self._receiver_parameter(receivers)
+        many_receivers, receiver = await self._bind_receivers(receivers)
         parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT, "wanted": wanted, "max_attempts": max_attempts}
         await self._transaction.execute(claim_sql.bury_exhausted(many_receivers=many_receivers), parameters)
 
     async def _discard(self, build: ByReceivers, claims: list[Row]) -> list[Row]:
-        """Remove deliveries with a `discard_sql` statement, unblock their ordering groups, and return the removed rows.
+        """Remove deliveries with the statement of `build`, unblock their ordering groups, and return the removed rows.
 
         Each item of `claims` is a (receiver, message id, token) tuple. This method never waits for a lock.
         """
@@ -318,8 +332,8 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
             return []
         # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
         self._transaction.require_transaction()
-        removed = await self._for_claims(build, claims)
-        await self._advance(settle_sql.heads(removed))
+        removed = await self._run_on_claims(build, claims)
+        await self._unblock_next(settle_sql.heads(removed))
         return removed
 
     async def _discard_expired(self, claims: list[Row]) -> int:
@@ -328,9 +342,12 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
             return 0
         # Use a transaction, so that existing outcome rows stay locked until they are replaced.
         self._transaction.require_transaction()
-        claims = await self._for_claims(outcomes.lock_writable, claims)
+        claims = await self._run_on_claims(outcomes.lock_writable, claims)
         tenant_columns: list[str] = await self._fetch_value(outcomes.TENANT_COLUMNS) or []
-        sources = await self._for_claims(outcomes.select_as_json, claims) if tenant_columns else []
+        sources: list[Row] = []
+        if tenant_columns:
+            # The outcomes copy these columns from their deliveries, so read the deliveries before they are deleted.
+            sources = await self._run_on_claims(outcomes.select_as_json, claims)
         removed = await self._discard(delete_sql.discard_expired, claims)
         if not removed:
             return 0
@@ -340,11 +357,11 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
             parameters["delivery"] = [as_json[receiver, message_id] for receiver, message_id, *_ in removed]
         return await self._transaction.execute(outcomes.build_keep(*tenant_columns), parameters)
 
-    async def _for_claims(self, build: ByReceivers, claims: list[Row], **parameters: object) -> list[Row]:
+    async def _run_on_claims(self, build: ByReceivers, claims: list[Row], **parameters: object) -> list[Row]:
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
         rows: list[Row] = []
         for group in await self._combine(split_by_receiver(claims)):
-            many_receivers, receiver = await self._receiver_parameter([name for name, *_ in group])
+            many_receivers, receiver = await self._bind_receivers([name for name, *_ in group])
             values = {**settle_sql.claim_arrays(group), **parameters, "receiver": receiver}
             rows += await self._transaction.fetch_all(build(many_receivers=many_receivers), values)
         return rows
@@ -354,11 +371,11 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         ((names, ids, tokens, app_columns, has_expired, *heads),) = await self._transaction.fetch_all(
             statement, parameters
         )
-        await self._follow(heads)
+        await self._unblock_from_arrays(heads)
         if ids:
             cancelled = outcomes.of_cancelled(names, ids, tokens)
             tenant_columns: list[str] = []
-            if app_columns[0] != "{}":
+            if app_columns[0] != "{}":  # The application has added columns to the deliveries.
                 tenant_columns = await self._fetch_value(outcomes.TENANT_COLUMNS) or []
                 cancelled["delivery"] = app_columns
             await self._transaction.execute(outcomes.build_keep(*tenant_columns), cancelled)
@@ -373,5 +390,5 @@ async def add_messages(writer: AsyncWriter, rows: list[Row], lacking: list[str])
     return claim_sql.with_messages(rows, messages)
 
 
-def _identity(claimed: Claimed) -> Row:
+def _identify_claim(claimed: Claimed) -> Row:
     return identify_lease(claimed.delivery)

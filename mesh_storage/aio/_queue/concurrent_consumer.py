@@ -36,18 +36,19 @@ class AsyncConcurrentConsumer(AsyncConsumer):
     async def _consume(self) -> None:
         self._suspects = deque[HandlerCall]()
         self._suspect: HandlerCall | None = None
+        """The suspect that was started last. The next one waits until it has left `_in_flight`."""
         self._in_flight = set[HandlerCall]()
         self._running: list[Any] = []
         try:
             while not self._stopping:
-                await self._fill()
+                await self._fill_slots()
         except BaseException as error:
-            self._end()
-            await self._finish(is_interrupted=not isinstance(error, Exception))
+            self._request_stop()
+            await self._drain(is_interrupted=not isinstance(error, Exception))
             raise
-        await self._finish(is_interrupted=False)
+        await self._drain(is_interrupted=False)
 
-    async def _fill(self) -> None:
+    async def _fill_slots(self) -> None:
         """Claim and start deliveries up to the concurrency limit, then wait until it is time to claim again."""
         self._may_claim.clear()
         for ended in [task for task in self._running if task.done()]:
@@ -56,24 +57,30 @@ class AsyncConcurrentConsumer(AsyncConsumer):
             ended.result()
         concurrency = self._options.concurrency
         size = self._options.call_size
+        # The waiting suspects are already leased, so they take up slots too.
         free_slots = concurrency - len(self._in_flight) - ceil(len(self._suspects) / size)
         try:
             if free_slots > 0:
-                self._begin(await self._claim(min(free_slots * size, MAX_ROWS)))
+                calls = await self._claim(min(free_slots * size, MAX_ROWS))
+                self._start_unless_suspect(calls)
             if not self._in_flight and not self._suspects:
-                return await self._wait_for_work()
+                await self._wait_for_work()
+                return
         except ClosedError:
-            return self._end()
+            self._request_stop()
+            return
         except MeshStorageError as error:
-            return await self._sleep(self._outage.pause(error))
-        if self._suspects and self._suspect not in self._in_flight and len(self._in_flight) < concurrency:
+            await self._sleep(self._outage.pause(error))
+            return
+        is_suspects_turn = self._suspects and self._suspect not in self._in_flight
+        if is_suspects_turn and len(self._in_flight) < concurrency:
             self._suspect = self._suspects.popleft()
             self._start(self._suspect)
-        if await wait_for_event(self._may_claim, self._options.poll) and len(self._in_flight) >= _BUSY_THRESHOLD:
+        is_woken = await wait_for_event(self._may_claim, self._options.poll)
+        if is_woken and len(self._in_flight) >= _BUSY_THRESHOLD:
             await asyncio.sleep(_CLAIM_DELAY_S)
-        return None
 
-    def _begin(self, calls: list[HandlerCall]) -> None:
+    def _start_unless_suspect(self, calls: list[HandlerCall]) -> None:
         for call in calls:
             if call.is_suspect:
                 self._suspects.append(call)
@@ -91,7 +98,7 @@ class AsyncConcurrentConsumer(AsyncConsumer):
             self._in_flight.discard(call)
             self._may_claim.set()
 
-    async def _finish(self, *, is_interrupted: bool) -> None:
+    async def _drain(self, *, is_interrupted: bool) -> None:
         """Release the deliveries that have not started, and wait for the running handlers."""
         try:
             if self._suspects:

@@ -83,8 +83,9 @@ class AsyncConsumer:
         self._pool = pool
         self._handle = handle
         self._options = options
-        self._ended = False
+        self._is_stop_requested = False
         self._refusal: MeshStorageError | None = None
+        """The error of a handler that has tried to commit. It stops the consumer, and `run` raises it."""
         self._notifications = AsyncNotifications(pool)
         self._may_claim = self._notifications.event
         """An event that is set by a notification, and by the end of a concurrent handler."""
@@ -100,23 +101,23 @@ class AsyncConsumer:
 
     async def run(self) -> None:
         """Consume until stopped or cancelled, or until the storage is closed. Then requeue any unstarted deliveries."""
-        renewal = AsyncPeriodicTask(WeakMethod(self._extend), self._extension_interval)
+        renewal = AsyncPeriodicTask(WeakMethod(self._extend_leases), self._extension_interval)
         try:
             self._notifications.listen(choose_receiver_channels(self._options.receivers))
-            await run_gracefully(self._consume, self._end)
+            await run_gracefully(self._consume, self._request_stop)
         finally:
             self._notifications.close()
             await renewal.stop()
         if self._refusal is not None:
             raise self._refusal
 
-    def _end(self) -> None:
-        self._ended = True
+    def _request_stop(self) -> None:
+        self._is_stop_requested = True
 
     @property
     def _stopping(self) -> bool:
         stop = self._options.stop
-        return self._ended or (stop is not None and stop.is_set()) or self._pool.closed
+        return self._is_stop_requested or (stop is not None and stop.is_set()) or self._pool.closed
 
     async def _consume(self) -> None:
         while not self._stopping:
@@ -143,7 +144,7 @@ class AsyncConsumer:
         while True:
             if await self._wait_for_notification(pause) or self._stopping:
                 return
-            if await waiter.should_query():
+            if await waiter.should_query():  # Otherwise, the last answer still holds.
                 is_due, until = await self._in_own_transaction(
                     _POLLING, self._options.receivers[0], lambda queue: queue.next_due(self._options.receivers)
                 )
@@ -158,7 +159,10 @@ class AsyncConsumer:
         while True:
             if await self._wait_for_notification(self._options.poll):
                 return
-            if self._stopping or self._stranded or clock.now() >= end or len(self._options.receivers) == 1:
+            if self._stopping:
+                return
+            should_claim = self._stranded or clock.now() >= end or len(self._options.receivers) == 1
+            if should_claim:
                 return
             for receivers in await self._routing.list_available():
                 check = partial(AsyncConsumerQueue.may_have_due, receivers=receivers)
@@ -168,8 +172,10 @@ class AsyncConsumer:
     async def _claim(self, limit: int) -> list[HandlerCall]:
         """Claim from one Citus worker at a time, so that no transaction or batch depends on two workers."""
         if stranded := tuple(self._stranded):
+            # Their Citus worker may be back by now. If it is not, the next claim tries again.
             self._stranded.difference_update(stranded)
-            self._stranded.update(await self._on_each_worker(_CLAIMING, stranded, AsyncConsumerQueue.release_unstarted))
+            still_stranded = await self._on_each_worker(_CLAIMING, stranded, AsyncConsumerQueue.release_unstarted)
+            self._stranded.update(still_stranded)
         calls: list[HandlerCall] = []
         size = self._options.call_size
         for receivers in await self._routing.list_in_turn():
@@ -185,7 +191,7 @@ class AsyncConsumer:
 
     async def _claim_for(self, receivers: list[str], limit: int) -> list[HandlerCall]:
         options = self._options
-        context = self._context(_CLAIMING)
+        context = self._create_context(_CLAIMING)
         async with self._routing.watch(context, receivers[0]), context as uow:
             if options.handles_batches or options.batch > 1 or options.concurrency > 1:
                 calls = await AsyncConsumerQueue(context.transaction).claim_calls(options, receivers, limit)
@@ -206,9 +212,10 @@ class AsyncConsumer:
         try:
             while remaining and not self._stopping:
                 current = remaining.popleft()
+                following = remaining[0] if remaining else None
                 if self._routing.spans_workers and await self._set_aside(current.deliveries):
                     self._leased.difference_update(current.deliveries)
-                elif parts := await self._handle_one(current, remaining[0] if remaining else None):
+                elif parts := await self._handle_one(current, following):
                     remaining.extendleft(reversed(parts))
                 else:
                     self._leased.difference_update(current.deliveries)
@@ -216,7 +223,7 @@ class AsyncConsumer:
         finally:
             unstarted = [delivery for call in remaining for delivery in call.deliveries]
             self._leased.difference_update(unstarted)
-            if current is not None:
+            if current is not None:  # An exception such as `KeyboardInterrupt` has ended this call.
                 await self._release_interrupted(current)
             # For deliveries whose handler never started, the attempt does not count toward `max_attempts`.
             if unstarted:  # If requeuing fails, the leases expire on their own.
@@ -236,7 +243,7 @@ class AsyncConsumer:
             return
         self._leased.difference_update(call.deliveries)
         with suppress(MeshStorageError):
-            context = self._context(_CLAIMING)
+            context = self._create_context(_CLAIMING)
             async with self._routing.watch(context, call.deliveries[0].receiver), context as uow:
                 await uow.messages.nack(call.deliveries, delay=timedelta(0))
 
@@ -246,29 +253,36 @@ class AsyncConsumer:
         await self._on_each_worker(_CLAIMING, suspects, partial(AsyncConsumerQueue.extend_held, lease=timedelta(0)))
 
     async def _handle_one(self, call: HandlerCall, following: HandlerCall | None) -> list[HandlerCall]:
-        """Call the handler and acknowledge its deliveries. If a batch fails, return the parts to handle instead."""
+        """Call the handler and acknowledge its deliveries. If a batch fails, return the parts to handle instead.
+
+        `following` is the next call, whose attempt the acknowledgment may count in the same statement.
+        """
         conflicts: Retry | None = None
         first = call.deliveries[0]
         kind = self._handler_context if self._pool.server.isolation is None else _SnapshotContext
         while True:
-            context = self._context(_HANDLING, kind)
+            context = self._create_context(_HANDLING, kind)
             started = False
             try:
-                if not call.is_counted and not call.is_batch and not await self._count_attempt(call):
+                # The attempt is committed before the handler starts, so that it counts even if the process crashes.
+                needs_counting = not call.is_counted and not call.is_batch
+                if needs_counting and not await self._count_attempt(call):
                     return []  # Another worker has claimed the delivery.
                 async with self._routing.watch(context, first.receiver), context as uow:
                     started = True
                     is_next_counted = await self._call_and_ack(uow, context.transaction, call, following)
             except Exception as error:
-                if started and context.transaction.commits.refusal is not None:  # Every delivery would fail like this.
+                if started and context.transaction.commits.refusal is not None:
+                    # The handler has tried to commit. It would do so for every delivery, so stop the consumer instead
+                    # of using up their attempts.
                     self._refusal = context.transaction.commits.refusal
-                    self._end()
+                    self._request_stop()
                     await self._on_each_worker(_CLAIMING, call.deliveries, AsyncConsumerQueue.release_unstarted)
                     return []
                 is_outage = isinstance(error, MeshStorageError) and is_unavailable_or_timed_out(error)
                 if is_outage and await self._set_aside(call.deliveries):
                     logger.debug("delivery failed", exc_info=error)
-                    self._count(error, "retried")
+                    self._count_failure(error, "retried")
                     return []
                 await self._revive_leases(call)
                 lost = started and context.transaction.checkout.is_lost
@@ -276,11 +290,13 @@ class AsyncConsumer:
                     restore_messages(call.deliveries)
                     return await self._split(call.deliveries, error, lost=lost)
                 if isinstance(error, (ConflictError, SerializationError)):
+                    # The handler may have lost a race with another transaction. Call it again within the same attempt.
                     conflicts = conflicts or Retry(self._handle, _MAX_CONFLICTS, None, None)
                     if await self._may_repeat(conflicts, error):
                         restore_messages(call.deliveries)
                         call.retried = call.retried or RetriedValues()
-                        call.retried.prepare_retry(context.transaction.objects if started else CallerObjects())
+                        objects = context.transaction.objects if started else CallerObjects()
+                        call.retried.prepare_retry(objects)
                         continue
                 await self._fail(first, error, lost=lost)
                 return []
@@ -291,7 +307,9 @@ class AsyncConsumer:
 
     async def _count_attempt(self, call: HandlerCall) -> bool:
         first = call.deliveries[0]
-        call.is_counted = await self._in_own_transaction(_CLAIMING, first.receiver, lambda queue: queue.attempt(first))
+        call.is_counted = await self._in_own_transaction(
+            _CLAIMING, first.receiver, lambda queue: queue.count_attempt(first)
+        )
         return call.is_counted
 
     async def _call_and_ack(
@@ -309,7 +327,7 @@ class AsyncConsumer:
         argument = [*call.deliveries] if self._options.handles_batches else call.deliveries[0]
         transaction.commits.restrict("never")
         check_done("handle", await call_handler(self._handle, uow, argument))
-        if transaction.commits.refusal is not None:
+        if transaction.commits.refusal is not None:  # The handler has tried to commit, and has caught the error.
             raise transaction.commits.refusal
         if call.retried is not None:
             call.retried.check(transaction.objects)
@@ -322,13 +340,10 @@ class AsyncConsumer:
         if len(unsettled) == 1:  # Several acknowledgments need a transaction, which is rolled back if a lease is lost.
             if transaction.is_reusable():  # The handler has sent nothing, so this last statement can commit by itself.
                 transaction.checkout.omit_begin()
-            if (
-                following is not None
-                and not following.is_batch
-                and not self._stopping
-                and self._routing.are_together(unsettled[0], following.deliveries[0])
-            ):
-                return await AsyncConsumerQueue(transaction).ack_and_attempt(unsettled[0], following.deliveries[0])
+            # If a call with one delivery starts right after this one, count its attempt now, which saves a transaction.
+            upcoming = None if following is None or following.is_batch else following.deliveries[0]
+            if upcoming is not None and not self._stopping and self._routing.are_together(unsettled[0], upcoming):
+                return await AsyncConsumerQueue(transaction).ack_and_attempt(unsettled[0], upcoming)
         if unsettled:
             await uow.messages.ack(unsettled)
         return False
@@ -352,16 +367,19 @@ class AsyncConsumer:
         self._leased.difference_update(not_held)
         for delivery in not_held:
             await self._log_lost(delivery, error)
-        return make_batches(
-            [delivery for delivery in deliveries if delivery not in not_held], (len(deliveries) + 1) // 2
-        )
+        held = [delivery for delivery in deliveries if delivery not in not_held]
+        half = (len(deliveries) + 1) // 2
+        return make_batches(held, half)
 
     async def _may_repeat(self, conflicts: Retry, error: MeshStorageError) -> bool:
         """Back off after a conflict with another transaction, and return whether to call the handler again."""
-        pause = None if self._stopping else conflicts.pause(error)
-        if pause is not None:
-            await self._sleep(pause)
-        return pause is not None and not self._stopping
+        if self._stopping:
+            return False
+        pause = conflicts.pause(error)
+        if pause is None:
+            return False
+        await self._sleep(pause)
+        return not self._stopping
 
     async def _fail(self, delivery: Delivery, error: Exception, *, lost: bool) -> None:
         """Requeue or dead-letter a delivery after a failed attempt."""
@@ -369,7 +387,7 @@ class AsyncConsumer:
             # A `ConflictError` means that either the handler's writes conflicted or the lease was lost. If the lease
             # was lost, this worker cannot requeue the delivery.
             if await self._retry_or_bury(delivery, error):
-                self._log(delivery, error)
+                self._log_failure(delivery, error)
             else:
                 await self._log_lost(delivery, error)
         # A connection that is lost without an SQLSTATE may mean that handling the message crashed the server process.
@@ -377,10 +395,11 @@ class AsyncConsumer:
         # restart, for example), the message was not the cause.
         elif isinstance(error, MeshStorageError) and is_transient(error) and not (lost and error.sqlstate is None):
             logger.debug("delivery failed", exc_info=error)
-            self._count(error, "retried")
-            await self._retry_or_bury(delivery, error, timedelta(seconds=self._dependencies.postpone(error)))
+            self._count_failure(error, "retried")
+            delay = timedelta(seconds=self._dependencies.postpone(error))
+            await self._retry_or_bury(delivery, error, delay)
         else:
-            self._log(delivery, error)
+            self._log_failure(delivery, error)
             await self._retry_or_bury(delivery, error)
 
     async def _retry_or_bury(
@@ -418,19 +437,19 @@ class AsyncConsumer:
         return True
 
     async def _settle(self, delivery: Delivery, reason: str, requeue_delay: timedelta | None) -> None:
-        context = self._context(_HANDLING)
+        context = self._create_context(_HANDLING)
         async with self._routing.watch(context, delivery.receiver), context as uow:
             if requeue_delay is not None:
                 await AsyncConsumerQueue(context.transaction).requeue_uncounted(delivery, requeue_delay)
                 return
             if self._options.handles_batches:  # The attempt is not counted yet if the delivery was part of a batch.
-                await AsyncConsumerQueue(context.transaction).attempt(delivery)
+                await AsyncConsumerQueue(context.transaction).count_attempt(delivery)
             if delivery.attempts >= self._options.max_attempts:
                 await uow.messages.bury([delivery], reason)
             else:
                 await uow.messages.nack([delivery])
 
-    async def _extend(self) -> float | None:
+    async def _extend_leases(self) -> float | None:
         """Extend the leases of the claimed deliveries, and return the seconds until the next extension."""
         leased = tuple(self._leased)
         timeout = min(self._extension_interval, _MAX_EXTENSION_TIMEOUT_S)
@@ -438,7 +457,8 @@ class AsyncConsumer:
             extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             extend = partial(AsyncConsumerQueue.extend_held, lease=self._options.lease)
             async with take_urgent_turn(self._pool, timeout):
-                if await self._on_each_worker(extending, leased, extend):
+                failed = await self._on_each_worker(extending, leased, extend)
+                if failed:  # Try again early, before these leases expire.
                     return self._extension_interval / 4
         return self._extension_interval
 
@@ -449,14 +469,14 @@ class AsyncConsumer:
                 _HANDLING, delivery.receiver, lambda queue: queue.is_open(delivery)
             )
         log_lost(delivery, is_open=is_open)
-        self._count(error, "lost")
+        self._count_failure(error, "lost")
 
-    def _log(self, delivery: Delivery, error: Exception) -> None:
+    def _log_failure(self, delivery: Delivery, error: Exception) -> None:
         is_dead = delivery.attempts >= self._options.max_attempts
         log_failed(delivery, error, is_dead=is_dead)
-        self._count(error, "dead" if is_dead else "retried")
+        self._count_failure(error, "dead" if is_dead else "retried")
 
-    def _count(self, error: Exception, outcome: str) -> None:
+    def _count_failure(self, error: Exception, outcome: str) -> None:
         if self._pool.observer is not None:
             self._pool.observer.count_delivery_failure(error, outcome)
 
@@ -493,11 +513,11 @@ class AsyncConsumer:
         self, options: TransactionOptions, receiver: str, step: Callable[[AsyncConsumerQueue], Awaitable[T]]
     ) -> T:
         """Run one queue operation in a separate unit of work, on the server that stores the receiver."""
-        context = self._context(options)
+        context = self._create_context(options)
         async with self._routing.watch(context, receiver), context:
             return await step(AsyncConsumerQueue(context.transaction))
 
-    def _context(
+    def _create_context(
         self, options: TransactionOptions, kind: type[AsyncUnitOfWorkContext] = AsyncUnitOfWorkContext
     ) -> AsyncUnitOfWorkContext:
         context = kind(self._storage, self._pool, options)

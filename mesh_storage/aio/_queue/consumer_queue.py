@@ -37,7 +37,8 @@ class AsyncConsumerQueue(AsyncDeliveryClaims):
         if the delivery gets its own call, and that call is certain to start immediately.
         """
         # A delivery whose lease has expired is never counted here, because it may have to wait for other suspects.
-        counted = claim_sql.Counted(queued=int(options.concurrency > 1 and not options.handles_batches), lapsed=0)
+        starts_immediately = options.concurrency > 1 and not options.handles_batches
+        counted = claim_sql.Counted(queued=int(starts_immediately), lapsed=0)
         suspect_from = 1 if options.handles_batches else min(_SUSPECT_FROM, options.max_attempts)
         together: list[Delivery] = []
         alone: list[HandlerCall] = []
@@ -58,12 +59,12 @@ class AsyncConsumerQueue(AsyncDeliveryClaims):
         """Return the deliveries whose leases are no longer held."""
         lost: set[Delivery] = set()
         for group in await self._group_for_statement(deliveries):
-            held = set(await self._on_leases(settle_sql.select_held, group))
+            held = set(await self._run_on_leases(settle_sql.select_held, group))
             lost.update(delivery for delivery in group if identify_lease(delivery) not in held)
         return lost
 
-    async def attempt(self, delivery: Delivery) -> bool:
-        """Increment the attempt count of a delivery. Return False if its lease was lost."""
+    async def count_attempt(self, delivery: Delivery) -> bool:
+        """Store `delivery.attempts`, which includes the upcoming attempt. Return False if the lease was lost."""
         parameters = {**settle_sql.lease(delivery), "attempts": delivery.attempts}
         return await self._transaction.execute(settle_sql.ATTEMPT, parameters) > 0
 
@@ -74,9 +75,10 @@ class AsyncConsumerQueue(AsyncDeliveryClaims):
         """
         many_receivers = delivery.receiver != following.receiver
         if delivery.key is not None or (many_receivers and not await is_single_server(self._transaction)):
+            # The combined statement can neither unblock an ordering group, nor change two receivers on Citus.
             self._transaction.require_transaction()
             await self.ack([delivery])
-            return await self.attempt(following)
+            return await self.count_attempt(following)
         parameters = {
             **settle_sql.lease(delivery),
             "next_receiver": following.receiver,
@@ -104,14 +106,14 @@ class AsyncConsumerQueue(AsyncDeliveryClaims):
         self._transaction.notifications.wake_receivers(delivery.receiver for delivery in deliveries)
         for group in await self._group_for_statement(deliveries):
             attempts = [delivery.attempts - 1 for delivery in group]
-            await self._on_leases(settle_sql.put_back, group, delay=timedelta(0), attempts=attempts)
+            await self._run_on_leases(settle_sql.put_back, group, delay=timedelta(0), attempts=attempts)
 
     async def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
         """Extend the leases that are still held, skipping rows that a handler has locked by settling the delivery."""
         if not lease:
             self._transaction.notifications.wake_receivers(delivery.receiver for delivery in deliveries)
         for group in await self._group_for_statement(deliveries):
-            await self._on_leases(settle_sql.extend_unlocked, group, lease=lease)
+            await self._run_on_leases(settle_sql.extend_unlocked, group, lease=lease)
 
     async def revive(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
         """Extend the leases that a handler's lock has kept from being extended, unless they have been claimed since."""
@@ -138,8 +140,13 @@ class AsyncConsumerQueue(AsyncDeliveryClaims):
         is_due = due_at is not None and due_at <= now
         seconds = clock.now() - started
         if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
-            marks.note(queue, DuePosition(now), floor, 0, seconds)
-        return is_due, None if is_due or floor != BEGINNING else due_at or MAX_TIME
+            # As in `_claim`, a slow scan that found nothing lets the next ones skip the dead index entries.
+            marks.record_scan(queue, DuePosition(now), floor, 0, seconds)
+        if is_due:
+            return True, None
+        if floor != BEGINNING:  # A delivery that was committed late may sort before the mark.
+            return False, None
+        return False, due_at or MAX_TIME
 
     async def may_have_due(self, receivers: Sequence[str]) -> bool:
         """Return False if no delivery is due for these receivers, which must be on one Citus worker.
@@ -155,7 +162,8 @@ class AsyncConsumerQueue(AsyncDeliveryClaims):
         if row is None:
             return True
         *_, due, _ = row
-        return len(due) == claim_sql.AHEAD or not set(due).isdisjoint(receivers)
+        is_truncated = len(due) == claim_sql.AHEAD
+        return is_truncated or not set(due).isdisjoint(receivers)
 
     async def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery still exists, regardless of which worker holds its lease."""

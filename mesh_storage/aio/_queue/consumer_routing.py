@@ -23,6 +23,7 @@ class AsyncConsumerRouting:
         self._receivers = receivers
         self._placement: Placement = Placement([])
         self._groups = {0: receivers}
+        """The receivers of each worker."""
         self._turn = 0
         self.spans_workers = False
 
@@ -30,7 +31,7 @@ class AsyncConsumerRouting:
         """Return the receivers of each available worker."""
         if not self._pool.is_distributed or len(self._receivers) == 1:
             return [self._receivers]
-        await self._refresh()
+        await self._refresh_groups()
         failed = await self._pool.workers.find_failed(self._groups)
         return [names for worker, names in self._groups.items() if worker not in failed]
 
@@ -42,31 +43,35 @@ class AsyncConsumerRouting:
 
     async def has_failed(self, delivery: Delivery) -> bool:
         """Return whether a delivery's worker is unavailable while another of the consumer's workers is available."""
-        return self.spans_workers and self._find(delivery.receiver) in await self._pool.workers.find_failed(
-            self._groups
-        )
+        if not self.spans_workers:
+            return False
+        worker = self._find_worker(delivery.receiver)
+        return worker in await self._pool.workers.find_failed(self._groups)
 
     def are_together(self, first: Delivery, second: Delivery) -> bool:
         """Return whether the same worker stores both deliveries."""
-        return not self.spans_workers or self._find(first.receiver) == self._find(second.receiver)
+        return not self.spans_workers or self._find_worker(first.receiver) == self._find_worker(second.receiver)
 
     def divide(self, deliveries: Iterable[Delivery]) -> list[list[Delivery]]:
+        """Return one list of deliveries for each worker."""
         groups: dict[int, list[Delivery]] = {}
         for delivery in deliveries:
-            groups.setdefault(self._find(delivery.receiver) if self.spans_workers else 0, []).append(delivery)
+            worker = self._find_worker(delivery.receiver) if self.spans_workers else 0
+            groups.setdefault(worker, []).append(delivery)
         return [*groups.values()]
 
     def watch(self, context: AsyncUnitOfWorkContext, receiver: str) -> AbstractAsyncContextManager[None]:
         """Return a block in which a unit of work fails, instead of waiting, if the receiver's worker freezes."""
         if not self.spans_workers:
             return _UNWATCHED
-        workers = [self._find(receiver)]
+        workers = [self._find_worker(receiver)]
         return AsyncWatchdog(self._pool.workers, self._groups, workers, lambda: vars(context).get("transaction"))
 
-    def _find(self, receiver: str) -> int:
+    def _find_worker(self, receiver: str) -> int:
         return self._placement.find(receiver).worker
 
-    async def _refresh(self) -> None:
+    async def _refresh_groups(self) -> None:
+        """Group the receivers by worker on the first call, and again whenever the shards have changed."""
         shards = self._pool.shard_map
         if clock.now() >= self._pool.shard_map_expires_at:
             async with await self._pool.acquire(READ_ONLY) as transaction:

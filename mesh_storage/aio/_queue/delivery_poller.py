@@ -3,8 +3,9 @@
 The query reads the deliveries that have become due since the previous query, and looks up each receiver once when its
 wait begins. Its cost therefore depends on neither the number of waiting calls nor the backlog of other receivers.
 
-If callers may see different rows, the query is only a hint (see `_queue/due_polls.py`). A call that the
-hint cannot serve, or has woken unsuccessfully, is then woken within a budget.
+If callers may see different rows, as tenants do, the query is only a *hint* (see `_queue/due_polls.py`). The hint may
+not see a caller's table, or may wake it for another tenant's delivery. Such a call is *deferred*: it has to look for
+itself, and a *budget* limits how many deferred calls each poll wakes.
 """
 
 import asyncio
@@ -75,7 +76,9 @@ class AsyncDeliveryPoller:
         self._in_flight = in_flight
         self.has_ended = False
         self._has_private_polls = False
+        """Whether the hint has been found not to see some caller's table. That is logged once."""
         self._has_shared_names = False
+        """Whether the warning about a receiver name that many tenants share has been logged."""
         self.after_fork()
         renew_after_fork(self)
 
@@ -94,10 +97,12 @@ class AsyncDeliveryPoller:
         self._budget = PollBudget[AsyncWaitingClaim]()
         self._schedule = AsyncPollSchedule(self._pool.notifier)
         self._rotation: list[str] = []
+        """The receivers that `_recheck_some` has yet to look up in its current round."""
         self._idle: set[tuple[str, ...]] = set()
         """The receivers of the waits that have ended without a delivery in the second before `_idle_until`."""
         self._idle_until = -math.inf
         self._task: object = None
+        """A token of the running background task. A task that finds another token here has been replaced, and ends."""
 
     def was_idle(self, receivers: tuple[str, ...]) -> bool:
         """Return whether a wait for these receivers has just ended, so that a claim would probably find nothing."""
@@ -134,13 +139,13 @@ class AsyncDeliveryPoller:
                     if self._query.checksums is not None:
                         self._query.checksums.add(name)
                 self._defer_if_unseen(waiter)
-                self._schedule.note_waiter(waiter.receivers)
+                self._schedule.listen_for(waiter.receivers)
                 if self._task is not None:
                     return
                 self._task = task
-            start_detached(partial(self._poll_while_needed, task), partial(self._end, task))
+            start_detached(partial(self._poll_while_needed, task), partial(self._clean_up_task, task))
         except BaseException:
-            self._end(task)
+            self._clean_up_task(task)
             raise
 
     def remove(self, waiter: AsyncWaitingClaim) -> None:
@@ -163,13 +168,13 @@ class AsyncDeliveryPoller:
                     for query in self._worker_queries.values():
                         query.unchecked.pop(name, None)
 
-    def note_claimed(self, waiter: AsyncWaitingClaim) -> None:
+    def mark_claim_finished(self, waiter: AsyncWaitingClaim) -> None:
         """Look for the deliveries that a woken caller has left to those behind it."""
         waiter.claims_until = clock.now()
         self._schedule.wake_timers(set())
 
-    def note_idle(self, receivers: tuple[str, ...]) -> None:
-        """Record that a wait has expired."""
+    def mark_idle(self, receivers: tuple[str, ...]) -> None:
+        """Record that a wait has expired, so that the client's next long poll may skip its first claim."""
         if clock.now() >= self._idle_until:
             self._idle = set()
             self._idle_until = clock.now() + _IDLE_S
@@ -200,9 +205,9 @@ class AsyncDeliveryPoller:
         """Let a caller poll for itself, unless the shared query is known to see its rows."""
         scope = waiter.scope
         query = self._query
-        if scope is None:
+        if scope is None:  # No listener could select a tenant when this caller looked, so it cannot use a hint.
             is_seen = query.checksums is None
-        elif scope.table is None:
+        elif scope.table is None:  # The caller has not probed yet, so its table is known only if there is no other.
             is_seen = query.table is not None and query.is_only_table and not self._has_private_polls
         else:
             is_seen = scope.table == query.table
@@ -210,7 +215,8 @@ class AsyncDeliveryPoller:
             return
         waiter.is_deferred = True
         self._budget.add(waiter)
-        if scope is not None and scope.table is not None and query.is_known and not self._has_private_polls:
+        is_certain = scope is not None and scope.table is not None and query.is_known
+        if is_certain and not self._has_private_polls:
             self._has_private_polls = True
             logger.warning(
                 "some long polls share a rate limit, because the shared query cannot see their deliveries; see "
@@ -239,7 +245,8 @@ class AsyncDeliveryPoller:
                         self._schedule.stop_listening()
                         return
                     self._recheck_some()
-                gc_pacing.note_waiting(self, len(self._all) + len(self._in_flight.callers))  # Woken calls count too.
+                unfinished = len(self._all) + len(self._in_flight.callers)  # Woken calls count too.
+                gc_pacing.note_waiting(self, unfinished)
                 query = self._query
                 coverage = query.table, query.is_only_table
                 started = clock.now()
@@ -248,12 +255,14 @@ class AsyncDeliveryPoller:
                     with self._lock:
                         self._reassess_waiters()
                 await self._wake(due, query.recent, started)
-                with self._lock:
-                    for waiter in self._budget.take() if timer.is_regular else ():
-                        waiter.wake()
+                if timer.is_regular:  # The budget is per interval, so the extra polls after notifications get none.
+                    with self._lock:
+                        for waiter in self._budget.take():
+                            waiter.wake()
                 if query.is_broken:
                     return
-                if query.pool.shard_map is not None and (query.checksums is None or query.table is not None):
+                sees_deliveries = query.checksums is None or query.table is not None
+                if query.pool.shard_map is not None and sees_deliveries:
                     self._assign_to_workers(task, query.pool.shard_map.receivers)
 
     def _recheck_some(self) -> None:
@@ -267,6 +276,8 @@ class AsyncDeliveryPoller:
         with self._lock:
             direct = self._workers if self._query.checksums is None else None  # A hint must not pass any listener.
             if self._placement is None or self._placement.shards != placement.shards:
+                # This is the first poll on Citus, or the shards have changed. Any former queries end by themselves once
+                # they are no longer listed, and the new ones look up every receiver.
                 self._placement = placement
                 self._worker_queries = {}
                 self._query.unchecked.update(dict.fromkeys(self._waiters))
@@ -287,7 +298,8 @@ class AsyncDeliveryPoller:
                 if self._must_stop():
                     return
                 started = clock.now()
-                await self._wake(await query.run(), query.recent, started)
+                due = await query.run()
+                await self._wake(due, query.recent, started)
                 await timer.wait(len(self._all))
 
     def _is_current(self, query: AsyncDueQuery) -> bool:
@@ -296,24 +308,30 @@ class AsyncDeliveryPoller:
 
     def _end_worker_poll(self, task: object, query: AsyncDueQuery) -> None:
         if self._is_current(query):
-            self._end(task)
+            self._clean_up_task(task)
 
     async def _wake(self, due: Mapping[str, int], recent: set[str], started: float) -> None:
+        """Wake the callers of the receivers in `due`, which is the result of a query that began at `started`."""
         names = [name for name in due if name in self._waiters]
         for start in range(0, len(names), _WOKEN_AT_ONCE):
             with self._lock:
                 for name in names[start : start + _WOKEN_AT_ONCE]:
                     if name in self._ahead and any(waiter.claims_until > started for waiter in self._ahead[name]):
-                        self._query.unchecked[name] = None  # The query may have counted their deliveries again.
+                        # Callers that were woken earlier were still claiming, so the query may have counted their
+                        # deliveries again. Look once more instead of waking the callers behind them for nothing.
+                        self._query.unchecked[name] = None
                     else:
                         self._wake_receiver(name, due[name], is_new=name in recent)
             await asyncio.sleep(0)
 
     def _wake_receiver(self, name: str, unassigned: int, *, is_new: bool) -> None:
+        """Wake a receiver's callers in arrival order, until their limits cover its `unassigned` due deliveries."""
         woken: list[AsyncWaitingClaim] = []
         for waiter in self._waiters.get(name, ()):
             scope = waiter.scope
-            if scope is not None and scope.is_restricted and unassigned <= 0:  # Many tenants may share this name.
+            if scope is not None and scope.is_restricted and unassigned <= 0:
+                # The callers ahead cover all due deliveries, but may be other tenants that share this name. This caller
+                # must look too, within the budget.
                 scope.misled_at = scope.misled_at or clock.now()
             if scope is not None and scope.misled_at is not None:
                 # The delivery may belong to another tenant, and stay due indefinitely.
@@ -326,7 +344,9 @@ class AsyncDeliveryPoller:
             elif scope is None or scope.table in (None, self._query.table):
                 self._query.unchecked[name] = None  # A woken caller may leave deliveries behind for the other callers.
                 if unassigned > 0 and not waiter.is_woken:
-                    unassigned -= 1 if scope is not None and scope.is_restricted else waiter.limit
+                    # A caller under a policy may see only some of the deliveries, whatever its limit.
+                    is_restricted = scope is not None and scope.is_restricted
+                    unassigned -= 1 if is_restricted else waiter.limit
                     woken.append(waiter)
         if woken and len(woken) < len(self._waiters[name]):
             self._ahead[name] = woken
@@ -344,7 +364,7 @@ class AsyncDeliveryPoller:
                 extra={"event": "shared_receiver_names"},
             )
 
-    def _end(self, task: object) -> None:
+    def _clean_up_task(self, task: object) -> None:
         """If `task` stopped before all callers had finished waiting, wake those callers."""
         if self.has_ended:
             gc_pacing.note_shutdown(self)

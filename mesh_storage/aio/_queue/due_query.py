@@ -49,6 +49,7 @@ class AsyncDueQuery:
         direct: AsyncWorkerPools | None = None,
     ) -> None:
         self._direct = direct
+        """The connections to the Citus workers, if this query may bypass the coordinator."""
         self.pool = pool
         self._lock = lock
         self._waiting = waiting
@@ -84,23 +85,28 @@ class AsyncDueQuery:
         if clock.now() < self._paused_until:
             return {}
         try:
-            if (due := await self._fetch_directly()) is None:
+            due = await self._fetch_directly()
+            if due is None:
                 async with await self.pool.acquire(_OPTIONS) as transaction:
                     transaction.connection.deadline = clock.now() + _TIMEOUT_S
                     due = await self._fetch(transaction)
         except MeshStorageError as error:
             logger.debug("delivery poll failed", exc_info=error)
-            is_lasting = self._has_failed or not should_keep_polling(error)
-            if is_lasting and should_keep_polling(error):
+            is_transient = should_keep_polling(error)
+            # One transient error, such as a lost connection, is not reported, because the next poll may succeed.
+            is_lasting = self._has_failed or not is_transient
+            if is_lasting and is_transient:
                 self._outage.pause(error)
             if self.checksums is None:
                 self.failure = error if is_lasting else None
-            elif is_lasting:  # The callers' own roles and connections may still work.
+            elif is_lasting:
+                # Only the hint has failed. The callers' own roles and connections may still work, so they get no error,
+                # and look for themselves while `table` is None.
                 self.table = None
-                pause = _HINT_RETRY_S if should_keep_polling(error) else _REJECTED_HINT_RETRY_S
+                pause = _HINT_RETRY_S if is_transient else _REJECTED_HINT_RETRY_S
                 self._paused_until = clock.now() + pause
             self._has_failed = True
-            self.is_known = not should_keep_polling(error)
+            self.is_known = not is_transient
             return {}
         self.failure = None
         self.is_known = self.checksums is not None
@@ -115,7 +121,8 @@ class AsyncDueQuery:
         if self._direct is None or self._anchor is None or shard_map is None:
             return None
         worker = shard_map.receivers.find(self._anchor).worker
-        if (link := await self._direct.find(worker)) is None:
+        link = await self._direct.find(worker)
+        if link is None:
             return None
         names = self._take_unchecked(shard_map)
         deadline = clock.now() + _TIMEOUT_S
@@ -159,7 +166,7 @@ class AsyncDueQuery:
         self, transaction: AsyncTransaction, checksums: ChecksumIndex, names: list[str]
     ) -> Mapping[str, int]:
         row = await transaction.fetch_one(HINT, self._cursor.parameters(names))
-        if row is None:
+        if row is None:  # Some deliveries may be hidden from the hint.
             self.table = None
             self._paused_until = clock.now() + _HINT_RETRY_S
             return {}
@@ -182,6 +189,7 @@ class AsyncDueQuery:
         return dict[str, int](rows)
 
     def _take_unchecked(self, shard_map: ShardMap | None) -> list[str]:
+        """Remove and return the receivers to look up. After a gap in the cursor, all waiting receivers are added."""
         skipped = self._list_waiting(shard_map) if self._cursor.has_gap else []
         self._cursor.has_gap = False
         with self._lock:
@@ -194,6 +202,7 @@ class AsyncDueQuery:
             return names[:MAX_NAMES]
 
     def _put_back(self, names: list[str]) -> None:
+        """Leave the receivers of a failed query to the next one, unless their waits have ended meanwhile."""
         with self._lock:
             self.unchecked.update({name: None for name in names if name in self._waiting})
 
@@ -202,7 +211,9 @@ class AsyncDueQuery:
             names = [*self._waiting]
         if shard_map is None or self._anchor is None:
             return names
-        return shard_map.receivers.group(names).get(shard_map.receivers.find(self._anchor).worker, [])
+        by_worker = shard_map.receivers.group(names)
+        worker = shard_map.receivers.find(self._anchor).worker
+        return by_worker.get(worker, [])
 
 
 def should_keep_polling(error: MeshStorageError) -> bool:

@@ -45,6 +45,7 @@ class _ClaimCall(AsyncCall):
     __slots__ = ("claimed_separately", "scope")
 
     claimed_separately: list[Delivery]
+    """The deliveries that the call has claimed in its own unit of work, and not as a part of a batch."""
     scope: CallerScope | None
 
     @property
@@ -54,7 +55,8 @@ class _ClaimCall(AsyncCall):
 
     async def __call__(self, uow: AsyncUnitOfWork) -> list[Delivery]:
         receiver, limit, lease, max_attempts = self.args
-        if (scope := self.scope) is not None:
+        scope = self.scope
+        if scope is not None:
             transaction = uow._transaction  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
             if not scope.is_expecting and not await _probe(transaction, scope):
                 return []
@@ -63,10 +65,13 @@ class _ClaimCall(AsyncCall):
             receiver, limit=limit, lease=lease, max_attempts=max_attempts
         )
         if scope is not None and scope.is_expecting and not self.claimed_separately:
+            # The hint has announced a delivery that this caller did not get. It may be another tenant's and stay due,
+            # so the poller now wakes this call only within the budget.
             scope.misled_at = scope.misled_at or now()
         return self.claimed_separately
 
-    def leased(self) -> list[Delivery]:
+    def list_leased(self) -> list[Delivery]:
+        """Return the deliveries that the call has claimed, in a batch or by itself."""
         row = self.outcome
         return self.operation.result(self.item, row) if isinstance(row, tuple) else self.claimed_separately
 
@@ -96,11 +101,14 @@ async def claim_once(
     try:
         return await executor.run(storage, None, call)
     except BaseException as error:  # A signal handler may raise any exception.
+        # The caller will not get the deliveries, but its batch may still lease them, or its own claim has already done
+        # so. Release them, or they would be unavailable until their leases expire.
         is_batched = call.state == "sent" or isinstance(call.outcome, tuple)
-        if is_batched or (call.claimed_separately and not isinstance(error, MeshStorageError)):
+        is_interrupted = not isinstance(error, MeshStorageError)
+        if is_batched or (call.claimed_separately and is_interrupted):
             executor.shared.in_flight.add(call)
             releasing = start(executor, _release_after_batch, executor.shared, call)
-            if not isinstance(error, MeshStorageError):
+            if is_interrupted:
                 await wait_at_most(releasing, GRACE_S)  # After that, the release continues in the background.
         raise
 
@@ -109,7 +117,7 @@ async def _release_after_batch(shared: AsyncSharedState, call: _ClaimCall) -> No
     try:
         while call.state == "sent":  # noqa: ASYNC110 - the call's signal belongs to its caller
             await asyncio.sleep(_CHECK_INTERVAL_S)
-        await release(shared, call.leased())
+        await release(shared, call.list_leased())
     finally:
         shared.in_flight.remove(call)
 
@@ -120,10 +128,12 @@ async def release(shared: AsyncSharedState, deliveries: list[Delivery]) -> None:
         return
     own = [*deliveries]
     # A shutdown cancels whole batches of claims. Under a listener, however, each caller may see different rows.
-    if may_share := shared.pool.listeners.allow_sharing() and not shared.pool.is_distributed:
+    may_share = shared.pool.listeners.allow_sharing() and not shared.pool.is_distributed
+    if may_share:
         shared.unreleased.append(own)
     if await shared.releases.acquire(_RELEASE_S):
         try:
+            # `_release_together` empties `own` once any caller has released these deliveries.
             if own and may_share:
                 await _release_together(shared)
             if own:
@@ -174,21 +184,24 @@ async def long_poll(  # noqa: C901, PLR0912, PLR0915 - a helper coroutine would 
     if poller.has_ended or shared.in_flight.is_closing:
         await asyncio.sleep(_SHUTDOWN_PAUSE_S)
     shared.pool.check_caller()
+    must_claim_first = seconds < _SHORT_WAIT_S or executor.options.replica
     # Clients usually poll again as soon as a wait ends. Such a call only continues to wait.
-    may_be_due = (
-        seconds < _SHORT_WAIT_S or executor.options.replica or not (poller.was_idle(receivers) or poller.is_crowded())
-    )
+    may_be_due = must_claim_first or not (poller.was_idle(receivers) or poller.is_crowded())
     scope: CallerScope | None = None
     waiter: AsyncWaitingClaim | None = None
     check_open(closed=shared.in_flight.is_closing)
     while not poller.has_ended:
-        scope = None if shared.pool.listeners.allow_sharing() else scope or CallerScope(receivers)
+        # The application may add or remove a listener that selects a tenant while this call waits.
+        if shared.pool.listeners.allow_sharing():
+            scope = None
+        elif scope is None:
+            scope = CallerScope(receivers)
         failure = None
         try:
             if may_be_due:
                 deliveries = await claim_once(storage, executor, target, args, is_long_poll=True, scope=scope)
                 if waiter is not None and waiter.claims_until:
-                    poller.note_claimed(waiter)
+                    poller.mark_claim_finished(waiter)
                 if deliveries:
                     return deliveries
         except MeshStorageError as error:
@@ -214,12 +227,19 @@ async def long_poll(  # noqa: C901, PLR0912, PLR0915 - a helper coroutine would 
         must_look = waiter.is_woken or waiter.is_deferred  # A call whose turn has not come looks once before it ends.
         may_be_due = must_look and (failure is None or now() < until)
         query = poller.find_query(receivers)
-        failure = query.failure or (failure if query.succeeded_at < waiting_since or must_look else None)
+        if (poll_failure := query.failure) is not None:
+            failure = poll_failure
+        elif query.succeeded_at >= waiting_since and not must_look:
+            # A poll has succeeded during the wait, and has not woken this call. If the claim before the wait has
+            # failed, that no longer matters.
+            failure = None
         if failure is not None and not (may_be_due and should_keep_polling(failure)):
+            # The failure is permanent, or no further claim would follow it. An empty list would hide it, so raise it,
+            # unless it is transient and `within` leaves time to wait for the server.
             if not should_keep_polling(failure) or now() >= retry_until:
                 raise copy_error(failure)
             until = min(now() + _OUTAGE_WAIT_S, retry_until)
         elif not may_be_due:
-            poller.note_idle(receivers)
+            poller.mark_idle(receivers)
             break
     return []

@@ -26,12 +26,15 @@ class AsyncPollTimer:
 
     async def wait(self, waiters: int) -> None:
         """Wait until the next poll is due."""
+        # Even after a poll that has taken the whole interval, pause for a quarter of it.
         due = max(clock.now() + INTERVAL_S / 4, self._started + INTERVAL_S)
         if self._notified is None:
             await asyncio.sleep(max(0.0, due - clock.now()))
         else:
-            self._pacing.note_poll(clock.now() - self._started, waiters)
-            await asyncio.sleep(max(0.0, min(due, self._notified_at + self._pacing.pause) - clock.now()))
+            self._pacing.adjust_pause(clock.now() - self._started, waiters)
+            # A busy process ignores notifications during a pause, so that several of them share one poll.
+            paused_until = min(due, self._notified_at + self._pacing.pause)
+            await asyncio.sleep(max(0.0, paused_until - clock.now()))
             if await wait_for_event(self._notified, due - clock.now()):
                 self._notified.clear()
                 self._notified_at = clock.now()
@@ -51,7 +54,7 @@ class AsyncPollSchedule:
         self._events: set[asyncio.Event] = set()
         self._notified_channels: set[str] = set()
 
-    def note_waiter(self, receivers: tuple[str, ...]) -> None:
+    def listen_for(self, receivers: tuple[str, ...]) -> None:
         """Listen for a new wait. Its notification may have arrived since the caller last claimed."""
         if self._notifier is not None:
             channels = choose_receiver_channels(receivers)
@@ -80,6 +83,7 @@ class AsyncPollSchedule:
             self._events.discard(event)
 
     def wake_timers(self, channels: set[str]) -> None:
+        """Make every query poll early. `channels` are those that were notified, and are remembered for later waits."""
         self._notified_channels |= channels
         for event in self._events.copy():
             event.set()

@@ -53,9 +53,12 @@ class AsyncResultPoller:
         with self._lock:
             is_new = waiter not in self._waiters
             self._waiters[waiter] = message_id
-            if (notifications := self._notifications) is None:
+            notifications = self._notifications
+            if notifications is None:  # No background task is running.
                 notifications = AsyncNotifications(self._pool)
-                start_detached(partial(self._poll_while_needed, notifications), partial(self._end, notifications))
+                start_detached(
+                    partial(self._poll_while_needed, notifications), partial(self._clean_up_task, notifications)
+                )
                 self._notifications = notifications
             elif is_new:  # The last delivery may have ended since the caller has counted.
                 notifications.pacing.reset()
@@ -88,7 +91,7 @@ class AsyncResultPoller:
 
     async def _find_pending(self, ids: set[str]) -> set[str] | None:
         """Return the ids that have a pending delivery, or None if the callers have to find out themselves."""
-        if not self._pool.listeners.allow_sharing():
+        if not self._pool.listeners.allow_sharing():  # A listener may select another tenant for each caller.
             return None
         try:
             async with await self._pool.acquire(_OPTIONS) as transaction:
@@ -98,12 +101,13 @@ class AsyncResultPoller:
             return None
 
     def _wake_in_turn(self) -> None:
+        """Wake the next few callers, and move them to the end of the line."""
         with self._lock:
             for waiter in [*islice(self._waiters, _TURNS)]:
                 self._waiters[waiter] = self._waiters.pop(waiter)
                 waiter.set()
 
-    def _end(self, notifications: AsyncNotifications) -> None:
+    def _clean_up_task(self, notifications: AsyncNotifications) -> None:
         """Clean up after the background task. If it was stopped or cancelled, its callers return or start another."""
         with self._lock:
             if self._notifications is notifications:

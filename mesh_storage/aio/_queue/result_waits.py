@@ -32,6 +32,7 @@ async def wait_for_results(
             try:
                 counts: Counter[str] = await executor.run(storage, CallMode.READ, count)
             except MeshStorageError as error:
+                # After a transient error or a timeout, wait and count again, unless this was the last count.
                 if is_last or not should_keep_polling(error):
                     raise
             else:

@@ -68,7 +68,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
                 case [[delivery]] if delivery.key is None:
                     return await self._acknowledge_with_result(delivery, checked_result)
                 case _:
-                    return await self._end(groups, "done", checked_result)
+                    return await self._end_with_outcome(groups, "done", checked_result)
         for group in groups:
             self._check_settled(await self._acknowledge(group), group)
         return any(groups)
@@ -92,7 +92,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             InvalidInputError: An argument is invalid. The error names the argument.
         """
         checked_result = check_result(result, json)
-        return await self._end(await self._group_for_statement(claims, receiver), "failed", checked_result)
+        return await self._end_with_outcome(await self._group_for_statement(claims, receiver), "failed", checked_result)
 
     @autocommits_if(settles_one)
     async def nack(self, deliveries: Claims, *, delay: Duration | None = None, receiver: str | None = None) -> None:
@@ -110,14 +110,14 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             ConflictError: A delivery has lost its lease, or belongs to another receiver.
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        fixed = None if delay is None else check_delay(delay)
+        fixed_delay = None if delay is None else check_delay(delay)
         for group in await self._group_for_statement(deliveries, receiver):
-            if fixed is None:
+            if fixed_delay is None:
                 await self._settle(settle_sql.retry, group, share=[with_jitter(1.0) for _ in group])
             else:
-                if not fixed:
+                if not fixed_delay:  # The deliveries are due as soon as this commits.
                     self._transaction.notifications.wake_receivers(delivery.receiver for delivery in group)
-                await self._settle(settle_sql.nack, group, delay=fixed)
+                await self._settle(settle_sql.nack, group, delay=fixed_delay)
 
     @autocommits_if(settles_one)
     async def extend(self, deliveries: Claims, lease: Duration, *, receiver: str | None = None) -> list[Delivery]:
@@ -135,7 +135,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
         extended: list[Delivery] = []
         for group in await self._group_for_statement(deliveries, receiver):
             await self._count_batch_attempts(group)
-            rows = await self._on_leases(settle_sql.extend, group, lease=check_lease(lease))
+            rows = await self._run_on_leases(settle_sql.extend, group, lease=check_lease(lease))
             self._check_held(rows, group)
             stored = {(name, message_id, token): rest for name, message_id, token, *rest in rows}
             for delivery in await self._load_messages(group):
@@ -160,7 +160,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
         for group in await self._group_for_statement(deliveries, receiver):
             await self._settle(settle_sql.bury, group, reason=check_reason(reason))
 
-    async def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
+    async def _bind_receivers(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
         return (await self._load_writer()).bind_receivers(receivers)
 
     async def _combine[T](self, groups: list[list[T]]) -> list[list[T]]:
@@ -192,16 +192,17 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             if await self._transaction.execute(ack_sql.ACK_ONE, settle_sql.lease(group[0])):
                 return [(group[0].receiver, get_message_id(group[0]))]
         elif all(delivery.key is None and delivery.message.to_node for delivery in group):
-            held = await self._on_leases(ack_sql.ack_unkeyed, group)
+            held = await self._run_on_leases(ack_sql.ack_unkeyed, group)
         if len(held) < len(group):
+            # The remaining deliveries may have an ordering key, or have lost their leases.
             held += await self._acknowledge_keyed(group)
         return held
 
     async def _acknowledge_keyed(self, group: list[Delivery]) -> list[Row]:
         # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
         self._transaction.require_transaction()
-        held = await self._on_leases(ack_sql.ack, group)
-        await self._advance(settle_sql.heads(held))
+        held = await self._run_on_leases(ack_sql.ack, group)
+        await self._unblock_next(settle_sql.heads(held))
         return held
 
     async def _acknowledge_with_result(self, delivery: Delivery, result: bytes) -> bool:
@@ -216,14 +217,15 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
         self._check_settled(answered, [delivery])
         return bool(held)
 
-    async def _end(self, groups: list[list[Delivery]], state: str, result: bytes | None) -> bool:
+    async def _end_with_outcome(self, groups: list[list[Delivery]], state: str, result: bytes | None) -> bool:
         """Remove deliveries and record their outcome. Return False if all of them had that outcome already."""
         self._transaction.require_transaction()
         has_changed = False
         for group in groups:
             held = await self._acknowledge(group)
             has_changed = has_changed or bool(held)
-            self._check_settled(await self._record_results(held, group, state, result), group)
+            answered = await self._record_results(held, group, state, result)
+            self._check_settled(answered, group)
         return has_changed
 
     async def _record_results(
@@ -238,10 +240,13 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
         # expired. Only the newer claim can still be valid, so the result is recorded for the newer claim.
         latest = {(delivery.receiver, get_message_id(delivery)): delivery for delivery in group}
         if kept := [delivery for name, delivery in latest.items() if name in names]:
-            await (await self._load_writer()).record_results(kept, state, result)
+            writer = await self._load_writer()
+            await writer.record_results(kept, state, result)
         if len(held) == len(group):
             return held
-        before = await self._on_leases(outcomes.select_answered, group, state=state, result=result)
+        # Some leases are gone. The caller may be repeating a call that has already succeeded, which is allowed if the
+        # stored outcome is the same.
+        before = await self._run_on_leases(outcomes.select_answered, group, state=state, result=result)
         for receiver, message_id, is_same in before:
             if not is_same:
                 ended = "was acknowledged" if state == "done" else "has failed"
@@ -252,21 +257,21 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
     async def _load_messages(self, group: list[Delivery]) -> list[Delivery]:
         """Return the deliveries with their messages loaded, because a receipt does not contain the message."""
         lacking = sorted({get_message_id(delivery) for delivery in group if not delivery.message.to_node})
-        rows = await self._writer.fetch_messages(lacking, {delivery.receiver for delivery in group}) if lacking else []
+        rows: list[Row] = []
+        if lacking:
+            rows = await self._writer.fetch_messages(lacking, {delivery.receiver for delivery in group})
         messages = list(claim_sql.MESSAGES.load.many([row[1:] for row in rows]))
         for message, row in zip(messages, rows, strict=True):
             setattr(message, CLAIMED_ROW, row[1:])
-        stored = {message.id: message for message in messages} | {
-            (message.id, message.to_node): message for message in messages
-        }
-        return [
-            replace(
-                delivery,
-                message=stored.get((get_message_id(delivery), delivery.receiver))
-                or stored.get(get_message_id(delivery), delivery.message),
-            )
-            for delivery in group
-        ]
+        # In a distributed database, an id is unique only for each `to_node`, so prefer the receiver's own message.
+        by_id = {message.id: message for message in messages}
+        by_id_and_node = {(message.id, message.to_node): message for message in messages}
+        loaded: list[Delivery] = []
+        for delivery in group:
+            message_id = get_message_id(delivery)
+            message = by_id_and_node.get((message_id, delivery.receiver)) or by_id.get(message_id, delivery.message)
+            loaded.append(replace(delivery, message=message))
+        return loaded
 
     async def _cancel_current_deliveries(self, ids: list[str] | None, receivers: Collection[str] = ()) -> int:
         """End the deliveries that the consumer is handling, if the caller is about to delete or cancel them.
@@ -284,54 +289,55 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             and (not receivers or delivery.receiver in receivers)
         ]
         if current and receivers:
-            await self._end(await self._group_for_statement(current), "cancelled", None)
+            await self._end_with_outcome(await self._group_for_statement(current), "cancelled", None)
         elif current:  # The caller deletes the messages, and with them all outcomes.
             await self.ack(current)
         return len(current)
 
-    async def _follow(self, heads: list[Any]) -> None:
-        """Unblock the next delivery in each ordering group whose first delivery was removed."""
+    async def _unblock_from_arrays(self, heads: list[Any]) -> None:
+        """Like `_unblock_next`, for the three arrays that a statement returns. They are NULL if it removed no head."""
         receivers, keys, numbers = heads
         if receivers is not None:
-            await self._advance(list(zip(receivers, keys, numbers, strict=True)))
+            await self._unblock_next(list(zip(receivers, keys, numbers, strict=True)))
 
-    async def _advance(self, heads: list[tuple[str, str, int]]) -> None:
+    async def _unblock_next(self, heads: list[tuple[str, str, int]]) -> None:
         """Unblock the next delivery in each ordering group whose first delivery was removed.
 
-        The caller must have locked the ordering groups.
+        Each of `heads` is the receiver, key and sequence number of such a delivery. The caller must have locked the
+        ordering groups.
         """
         for group in await self._combine(split_by_receiver(heads)):
             receivers, keys, numbers = map(list, zip(*group, strict=True))
-            many_receivers = receivers[0] != receivers[-1]
+            many_receivers = receivers[0] != receivers[-1]  # They are sorted.
             parameters = {"receiver": receivers if many_receivers else receivers[0], "key": keys, "seq": numbers}
             emptied = await self._transaction.execute(settle_sql.advance(many_receivers=many_receivers), parameters)
-            if emptied < len(group):
+            if emptied < len(group):  # At least one ordering group has a next delivery.
                 self._transaction.notifications.wake_receivers(receivers)
 
-    async def _on_leases(self, build: ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
+    async def _run_on_leases(self, build: ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
         """Run the single-receiver or the multi-receiver variant of a statement on the leased deliveries in `group`."""
         statement = build(many_receivers=settle_sql.has_many_receivers(group))
         return await self._transaction.fetch_all(statement, {**settle_sql.leases(group), **parameters})
 
     async def _settle(self, build: ByReceivers, group: list[Delivery], **parameters: object) -> None:
         await self._count_batch_attempts(group)
-        self._check_settled(await self._on_leases(build, group, **parameters), group)
+        self._check_settled(await self._run_on_leases(build, group, **parameters), group)
 
     async def _count_batch_attempts(self, group: list[Delivery]) -> None:
         """Store the attempt counts of those deliveries in `group` that a handler received in a batch."""
         call = CURRENT_CALL.get(self._transaction)
         if call is None or call.is_counted:
             return
-        if own := [call.unsettled[lease] for lease in map(identify_lease, group) if lease in call.unsettled]:
-            await self._on_leases(settle_sql.count_attempts, own, attempts=[delivery.attempts for delivery in own])
+        own = [call.unsettled[lease] for lease in map(identify_lease, group) if lease in call.unsettled]
+        if own:
+            await self._run_on_leases(settle_sql.count_attempts, own, attempts=[delivery.attempts for delivery in own])
 
     def _check_settled(self, held: list[Row], group: list[Delivery]) -> None:
-        """Raise if any lease was lost.
-
-        Also record which of the deliveries that the consumer is handling have been settled.
-        """
+        """Raise if any lease was lost, and otherwise record which of its deliveries a handler has settled itself."""
         self._check_held(held, group)
         if (call := CURRENT_CALL.get(self._transaction)) is not None:
+            # The consumer acknowledges only what is still unsettled when the handler returns. If the handler rolls back
+            # before that, these deliveries are unsettled again.
             unsettled = call.unsettled
             settled = {lease: unsettled.pop(lease) for lease in map(identify_lease, group) if lease in unsettled}
             self._transaction.objects.scopes.on_rollback(partial(unsettled.update, settled))
@@ -340,9 +346,8 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
         """Raise `ConflictError` unless `held` has a row (receiver, message id, ...) for each delivery in `group`."""
         if len(held) < len(group):
             names = {(receiver, message_id) for receiver, message_id, *_ in held}
-            lost = next(
-                (delivery for delivery in group if (delivery.receiver, get_message_id(delivery)) not in names), group[0]
-            )
+            missing = (delivery for delivery in group if (delivery.receiver, get_message_id(delivery)) not in names)
+            lost = next(missing, group[0])  # No name is missing if the group has two claims of one delivery.
             number = len(group) - len(held)
             described = f"message {get_message_id(lost)!r} to {lost.receiver!r}"
             if number > 1:

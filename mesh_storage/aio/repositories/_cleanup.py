@@ -165,7 +165,7 @@ class AsyncNodeCleanup(AsyncDeliveryClaims):
     async def _cancel_all(self, receivers: list[str]) -> None:
         await self._cancel_current_deliveries(None, {*receivers})
         for group in await self._combine([[name] for name in receivers]):
-            many_receivers, receiver = await self._receiver_parameter(group)
+            many_receivers, receiver = await self._bind_receivers(group)
             await self._cancel_by(delete_sql.cancel_all(many_receivers=many_receivers), {"receiver": receiver}, group)
 
     async def _find_unused(self, keys: set[str]) -> list[str]:
