@@ -139,7 +139,7 @@ def test_documented_downgrade_returns_to_the_head_of_an_older_release(
 
 @pytest.mark.timeout(600)  # This runs a whole suite.
 def test_previous_release_contract_tests_pass_on_current_schema(mesh_storage_url: str, release: Release) -> None:
-    options = ["-p", "newer_schema", "-p", "no:cacheprovider", "-q", "-k", "sync and not asyncio"]
+    options = ["-p", "newer_schema", "-p", "no:cacheprovider", "-p", "no:asyncio", "-q", "-k", "sync and not asyncio"]
     status, said = release.run(mesh_storage_url, "-m", "pytest", *options, *CONTRACT)
     assert status == 0, said
     assert " passed" in said, "the release has no such tests"

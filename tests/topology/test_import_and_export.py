@@ -209,6 +209,15 @@ def test_export_and_import_give_the_same_data(
     assert {(c.added, c.changed) for each in again for c in (each.meshes, each.nodes, each.routes)} == {(0, 0)}
 
 
+@pytest.mark.parametrize("name", ["#a", "#\t", "#a, b "])
+def test_exported_name_with_a_number_sign_is_no_comment(mesh_storage, tmp_path, name):
+    added = mesh_storage.nodes.add(Node(name=name, ip_address="10.0.0.1"))
+    topology.export_file(mesh_storage, tmp_path / "nodes.csv")
+    mesh_storage.nodes.delete(added.id)
+    topology.import_file(mesh_storage, tmp_path / "nodes.csv")
+    assert [node.name for node in mesh_storage.nodes.list()] == [name]
+
+
 @pytest.mark.parametrize("suffix", ["json", "graphml"])
 def test_export_omits_the_join_key_and_does_not_open_the_copy(
     mesh_storage: MeshStorage, tmp_path: Path, suffix: str

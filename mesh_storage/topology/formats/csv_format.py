@@ -32,9 +32,12 @@ def read(text: str, file: Topology, options: Options) -> Table:
     start = [line[:_MAX_HEADER_LENGTH] for line in islice(lines, grids.HEADER_LINES)]
     header = _find_header(file, start, options)
     table = grids.build_table(file.source, header, lambda: _read_lines(file.source, lines, header), options)
-    if '"#' in text and not start[header.line - 1].startswith('"'):  # Some programs put every cell in quotes.
+    # An export writes a name that starts with # in quotes, or after an apostrophe if the name ends with a space.
+    if ('"#' in text or "'#" in text) and not start[header.line - 1].startswith('"'):  # Some programs quote every cell.
         lines.seek(0)
-        table.quoted_rows = frozenset(f"line {number}" for number, line in enumerate(lines, 1) if line.startswith('"#'))
+        table.quoted_rows = frozenset(
+            f"line {number}" for number, line in enumerate(lines, 1) if line.startswith(('"#', "'#", "\"'#"))
+        )
     return table
 
 
