@@ -72,8 +72,7 @@ class BatchLookup:
         found: list[Row | None] = [()] * count
         for *columns, number in rows:
             index = number - 1  # WITH ORDINALITY counts from 1.
-            is_first_match: bool = found[index] == ()
-            found[index] = tuple(columns) if is_first_match else None
+            found[index] = tuple(columns) if found[index] == () else None  # A second match makes the key ambiguous.
         return found
 
 
