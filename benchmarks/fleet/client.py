@@ -108,7 +108,9 @@ class Client:
                 await self._attempt("claim", self._service.claim(probe, 0.001))
         await asyncio.sleep(0.3)
         gc.collect()
-        gc.freeze()  # A large service does the same. Otherwise, full collections dominate the tail latency.
+        gc.freeze()  # The simulated nodes would otherwise lengthen the service's full collections.
+        if not self._plan.http:
+            gc.set_threshold(50_000)  # This process is the service, and the manual's service has this line.
 
     async def start(self, begun: float) -> None:
         """Start the traffic. Heartbeats continue after the last command, so that they overlap with the broadcast."""

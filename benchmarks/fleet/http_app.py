@@ -1,7 +1,6 @@
 """The service of docs/long-polling.md, with its waits, shutdown and command, and the periodic task of docs/tasks.md."""
 
 import asyncio
-import gc
 import random
 import time
 from collections.abc import AsyncGenerator
@@ -31,7 +30,6 @@ async def run_periodic_tasks(
     storage: AsyncMeshStorage, service: LibraryService, plan: Plan, tenants: list[str]
 ) -> None:
     """Record an alert for each lost node, and run the maintenance, until cancelled."""
-    gc.freeze()
     # A run must outlast its grace period. The frequent renewals of a short period would distort a capacity.
     grace = min(LOST_AFTER_S, plan.seconds / 6) if plan.soak else None
     async with asyncio.TaskGroup() as tasks:

@@ -13,7 +13,7 @@ from mesh_storage.aio import AsyncMeshStorage
 
 
 def serve(url: str, plan: Plan, port: int) -> None:
-    """Serve until SIGTERM. The benchmark adds the telemetry, periodic tasks and `gc.freeze()` of its HTTP service."""
+    """Serve until SIGTERM. The benchmark adds the telemetry and the periodic tasks of its HTTP service."""
     os.environ["OPERATOR_KEY"] = OPERATOR_KEY
     with patch.object(AsyncMeshStorage, "open", partial(AsyncMeshStorage.open, url, telemetry=enable_features(plan))):
         service, secured, _ = [manual.import_example(name) for name in ("service", "secured", "push")]

@@ -11,6 +11,7 @@ is cancelled, and `report_cancellation` answers it with status 503 instead of 50
 """
 
 import asyncio
+import gc
 import random
 import time
 
@@ -21,6 +22,8 @@ from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.fastapi import handle_errors, lifespan
 
 WAIT_RANGE_S = 20, 30  # polls that begin together, as after a restart, then end at different times
+
+gc.set_threshold(50_000)  # each full garbage collection visits every waiting poll, so make them rare
 
 storage = AsyncMeshStorage.open(lazy=True)
 devices = APIRouter(prefix="/devices/{device}")

@@ -1,4 +1,4 @@
-"""React to SIGINT and SIGTERM, in a worker or beside the handlers of a server."""
+"""React to SIGINT and SIGTERM, in a worker or in addition to the handlers of a server."""
 
 import asyncio
 import math
@@ -11,7 +11,7 @@ from queue import Empty, SimpleQueue
 from time import monotonic
 from types import FrameType
 
-from mesh_storage._util import gc_pacing
+from mesh_storage._util.gc_pause import shutdown_pause
 from mesh_storage.errors import MeshStorageError
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -87,7 +87,7 @@ def announce_shutdown(callback: Callable[[], None]) -> Generator[None]:
     loop = asyncio.get_running_loop()
 
     def handle(previous: Callable[[int, FrameType | None], object], number: int, frame: FrameType | None) -> None:
-        loop.call_soon_threadsafe(gc_pacing.pause_for_shutdown)
+        loop.call_soon_threadsafe(shutdown_pause.begin)
         loop.call_soon_threadsafe(callback)
         previous(number, frame)
 

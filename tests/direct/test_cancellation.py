@@ -6,6 +6,8 @@ import signal
 import threading
 from contextvars import ContextVar
 from functools import partial
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -244,8 +246,13 @@ def test_cancelled_claims_share_their_release_unless_a_row_is_locked(mesh_storag
 
 
 def test_shutdown_signal_pauses_the_garbage_collector_but_not_in_a_child(mesh_storage_url, monkeypatch):
-    resumptions = []
-    monkeypatch.setattr("mesh_storage._util.gc_pacing._call_after_shutdown", resumptions.append)
+    timers = []
+
+    def make_timer(_seconds, function):
+        timers.append(function)
+        return Mock()
+
+    monkeypatch.setattr("mesh_storage._util.gc_pause.threading", SimpleNamespace(Timer=make_timer))
 
     async def main():
         async with AsyncMeshStorage.open(mesh_storage_url) as storage:
@@ -260,6 +267,6 @@ def test_shutdown_signal_pauses_the_garbage_collector_but_not_in_a_child(mesh_st
         assert holds_in_a_child(gc.isenabled)
     finally:
         signal.signal(signal.SIGTERM, previous)
-        for resume in resumptions:
+        for resume in timers:
             resume()
     assert gc.isenabled()

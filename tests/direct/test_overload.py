@@ -4,13 +4,11 @@ import asyncio
 import gc
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from types import SimpleNamespace
 
 import psycopg
 import pytest
 
 from mesh_storage import Settings, StorageTimeoutError, UnavailableError
-from mesh_storage._util import gc_pacing
 from mesh_storage.aio import AsyncMeshStorage
 from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, waiting_calls
@@ -26,7 +24,7 @@ from tests.support.helpers import (
     opened,
     trigger,
 )
-from tests.support.processes import eventually, holds_in_a_child
+from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
 
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -205,51 +203,18 @@ def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
     assert "state.count" in records[-1]["message"]
 
 
-@pytest.mark.skipif(gc.get_threshold()[2] != 10, reason="this Python has an incremental garbage collector")
-@pytest.mark.parametrize(("own", "expected"), [(10, 100_000), (11, 11)], ids=["default", "set by the application"])
-def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected, monkeypatch):
+def test_waiting_calls_leave_the_garbage_collector_alone(mesh_storage_url):
     async def body(storage):
         polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(1002)]
         assert await asyncio.to_thread(eventually, lambda: waiting_calls(storage) == len(polls))
-        for number in range(2):  # The poll that finds the first message may have begun before all calls waited.
-            await storage.messages.send(message(number, str(number)))
-            await polls[number]
-        assert gc.get_threshold()[2] == expected
-        assert holds_in_a_child(lambda: gc.get_threshold()[2] == own)
-        monkeypatch.setattr(gc_pacing, "_SHUTDOWN_S", 0.1)
+        await storage.messages.send(message(0, "0"))
+        await polls[0]
+        assert (gc.isenabled(), gc.get_threshold()) == (True, usual)
         storage.end_long_polls()
         await asyncio.wait(polls)
-        assert await asyncio.to_thread(eventually, lambda: gc.get_threshold()[2] == own)
 
-    gc.collect()  # Otherwise, one may be overdue since an earlier test.
     usual = gc.get_threshold()
-    gc.set_threshold(*usual[:2], own)
-    try:
-        run(mesh_storage_url, body)
-        assert gc.get_threshold()[2] == own
-    finally:
-        gc.set_threshold(*usual)
-
-
-@pytest.mark.skipif(gc.get_threshold()[2] != 10, reason="this Python has an incremental garbage collector")
-@pytest.mark.parametrize(("blocks", "seconds"), [(2100, 20), (1000, 700)], ids=["memory has doubled", "time is up"])
-def test_postponed_collection_becomes_due(monkeypatch, blocks, seconds):
-    pacer = gc_pacing._Pacer()
-
-    def is_postponed(blocks, seconds):
-        monkeypatch.setattr(gc_pacing, "sys", SimpleNamespace(getallocatedblocks=lambda: blocks))
-        monkeypatch.setattr(gc_pacing, "clock", SimpleNamespace(now=lambda: seconds))
-        pacer.note_waiting("owner", 1000)
-        return gc.get_threshold()[2] > 10
-
-    try:
-        assert is_postponed(1000, 0)
-        assert is_postponed(1900, 10)
-        assert not is_postponed(blocks, seconds)
-        gc.collect()
-        assert is_postponed(blocks, seconds)
-    finally:
-        pacer.note_waiting("owner", 0)
+    run(mesh_storage_url, body)
 
 
 def test_backlog_of_one_key_rejects_new_calls(mesh_storage_url, monkeypatch):

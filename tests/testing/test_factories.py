@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from mesh_storage import UnitOfWork, testing
+from mesh_storage import InvalidInputError, UnitOfWork, testing
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.testing import MessageFactory, NodeFactory, RouteFactory
 from tests.support.keyed_repositories import FACTORIES
@@ -80,3 +80,5 @@ def test_node_of_a_route_is_chosen_with_attributes_under_asyncio(mesh_storage_ur
 
 def test_message_factory_takes_json_instead_of_content():
     assert MessageFactory.build(json={"version": 2}).json() == {"version": 2}
+    with pytest.raises(InvalidInputError, match="not both"):
+        MessageFactory.build(json=1, content=b"2")

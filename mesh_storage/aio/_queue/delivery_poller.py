@@ -19,7 +19,7 @@ from operator import attrgetter
 from mesh_storage._citus.shard_map import Placement
 from mesh_storage._queue.due_polls import CallerScope, ChecksumIndex, PollBudget
 from mesh_storage._queue.poll_pacing import INTERVAL_S
-from mesh_storage._util import clock, gc_pacing
+from mesh_storage._util import clock
 from mesh_storage._util.fork_safety import renew_after_fork
 from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools
 from mesh_storage.aio._concurrency.primitives import (
@@ -245,8 +245,6 @@ class AsyncDeliveryPoller:
                         self._schedule.stop_listening()
                         return
                     self._recheck_some()
-                unfinished = len(self._all) + len(self._in_flight.callers)  # Woken calls count too.
-                gc_pacing.note_waiting(self, unfinished)
                 query = self._query
                 coverage = query.table, query.is_only_table
                 started = clock.now()
@@ -366,10 +364,6 @@ class AsyncDeliveryPoller:
 
     def _clean_up_task(self, task: object) -> None:
         """If `task` stopped before all callers had finished waiting, wake those callers."""
-        if self.has_ended:
-            gc_pacing.note_shutdown(self)
-        else:
-            gc_pacing.note_waiting(self, 0)
         with self._lock:
             if self._task is task:
                 self._task = None

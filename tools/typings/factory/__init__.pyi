@@ -6,3 +6,4 @@ from typing import Any
 def Sequence[T](function: Callable[[int], T]) -> T: ...  # noqa: N802 - factory_boy's name
 def LazyFunction[T](function: Callable[[], T]) -> T: ...  # noqa: N802 - factory_boy's name
 def LazyAttribute[T](function: Callable[[Any], T]) -> T: ...  # noqa: N802 - factory_boy's name
+def LazyAttributeSequence[T](function: Callable[[Any, int], T]) -> T: ...  # noqa: N802 - factory_boy's name
