@@ -56,7 +56,7 @@ UNPROTECTED = "run without a token"
 """The server does most of the work for a commit token, so this comparison is of the elapsed time."""
 CPU_LIMITS = {
     ("page of 100", "unit of work"): CpuLimit(0.55, SESSION),
-    ("add", "unit of work"): CpuLimit(1.1, SESSION),
+    ("add", "unit of work"): CpuLimit(0.6, SESSION),
     ("get and update", "run"): CpuLimit(1.1, UNPROTECTED),
     ("add_many of 1,000", "unit of work"): CpuLimit(0.3, SESSION),
     **{(name, "direct"): CpuLimit(RELEASE_LIMIT, PREVIOUS_VERSION) for name in ("put", "get", "page of 100")},
