@@ -167,8 +167,15 @@ def test_dynamic_relationship_of_a_detached_object_counts_no_rows(storage, playl
 
 
 RELATE_A_DEVICE = """
-from sqlalchemy import ForeignKey
-from sqlalchemy.orm import relationship
+from sqlalchemy import ForeignKey, text
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
+from mesh_storage import MeshStorage, Node
+
+class Base(DeclarativeBase):
+    pass
+
+class Device(Node):
+    owner: Mapped[str | None] = mapped_column(default=None)
 
 class Ticket(Base):
     __tablename__ = "tickets"
@@ -177,8 +184,11 @@ class Ticket(Base):
     device_id: Mapped[str] = mapped_column(ForeignKey(Node.id))
     device = relationship({target})
 
+storage = MeshStorage.open("memory:")
 with storage.begin() as uow:
+    uow.session.execute(text("ALTER TABLE nodes ADD owner varchar"))
     Base.metadata.create_all(uow.session.connection())
+laptop = storage.repository(Device).add(Device(name="laptop", ip_address="10.0.0.7"))
 assert storage.repository(Ticket).add(Ticket(device=laptop)).device_id == laptop.id
 """
 
@@ -186,10 +196,7 @@ assert storage.repository(Ticket).add(Ticket(device=laptop)).device_id == laptop
 @pytest.mark.heavy  # A subclass of Node would stay registered, so it needs its own process.
 @pytest.mark.parametrize("target", ["Node", "Device"])
 def test_relationship_must_name_the_subclass(tmp_path, target):
-    page = "".join(
-        block.text for block in BLOCKS if block.document == "application-models.md" and block.language == "python"
-    )
-    status, said = run("python", "-c", page + RELATE_A_DEVICE.format(target=target), cwd=tmp_path)
+    status, said = run("python", "-c", RELATE_A_DEVICE.format(target=target), cwd=tmp_path)
     assert (status == 0) == (target == "Device"), said
     assert bool(re.search(r"Error: .*Device", said)) == (target == "Node")
 
