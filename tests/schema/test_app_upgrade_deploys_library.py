@@ -93,7 +93,8 @@ def test_upgrade_restores_state_of_caller_supplied_connection(
         command.upgrade(environment.config(connection=connection), "head")
         assert connection.in_transaction() == ("transaction" in mode)
         assert connection.exec_driver_sql(SETTINGS).all() == before
-        assert connection.exec_driver_sql(ADVISORY_LOCKS).scalar() == (mode == "transaction")
+        # The caller's transaction keeps the migration locks of the database and of the library's schema.
+        assert connection.exec_driver_sql(ADVISORY_LOCKS).scalar() == (2 if mode == "transaction" else 0)
     assert_deployed(legacy_url)
     check(legacy_url)
 
