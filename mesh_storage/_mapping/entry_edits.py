@@ -126,8 +126,9 @@ class EntryEdits:
             check_stored(entry)
         self._assigned.clear()
         # One comparison covers a whole result. Only a changed one has to be split, to find the entry for the error.
-        if self._by_key or any(map(_has_changed, self._results)):
-            self._index()
+        if not self._by_key and not any(map(_has_changed, self._results)):
+            return
+        self._index()
         for result in filter(_has_changed, self._list_indexed()):
             (entry,) = result.entries
             name = JSON_ATTRIBUTES[entry.__class__]

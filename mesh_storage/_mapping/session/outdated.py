@@ -194,6 +194,11 @@ class OutdatedObjects:
         self.mark_current(states - {*map(instance_state, gone)})
         return gone
 
+    def refresh_keeping_versions(self, states: set[_State], stale: StaleVersions | None = None) -> None:
+        """Like `refresh_columns`, but an object keeps its version if another transaction had changed its row."""
+        with self.keeping_versions(stale):
+            self.refresh_columns(states)
+
     def reload_relationships(self, filters: Mapping[Loaded, LoadFilter]) -> None:
         """Reload these relationships, each with its filter."""
         with self.refreshing():
@@ -246,12 +251,14 @@ class OutdatedObjects:
             if version is not NO_VALUE and version != get_version(state):
                 stale.add(state, version, is_outdated=state in self.columns)
 
-    def refresh_other_classes(self, versions: Mapping[_State, Any]) -> None:
+    def refresh_other_classes(self, versions: Mapping[_State, Any], mappers: Collection[Mapper[Any]]) -> None:
         """Refresh the other objects for the rows that a flush has written, given the versions that it has compared.
 
         Without a discriminator, a subclass has its own identity keys. The session may then hold both a `Node` and an
-        object of the application's subclass for one row.
+        object of the application's subclass for one row. `mappers` are the models of the session's objects.
         """
+        if len(mappers) == 1:
+            return
         stale = StaleVersions()
         others: set[_State] = set()
         for own, group in group_by_mapper(versions, filter(_list_other_classes, list_mappers(versions))):
@@ -261,8 +268,7 @@ class OutdatedObjects:
                     stale.compare(other_state, versions[state], is_outdated=other_state in self.columns)
                     others.add(other_state)
         if others:
-            with self.keeping_versions(stale):
-                self.refresh_columns(others)
+            self.refresh_keeping_versions(others, stale)
 
 
 def _list_detached(states: Iterable[_State]) -> list[_State]:

@@ -121,15 +121,25 @@ def pipeline_result(pgconn: PGconn, earlier: list[PGresult] | None = None) -> PQ
     returned one are appended to `earlier`.
     """
     yield from generators.send(pgconn)
-    (decisive,) = yield from generators.fetch_many(pgconn)
+    decisive = result = yield from generators.fetch(pgconn)
+    assert decisive is not None, "a pipeline has at least one step"
     skipped = 0
     while True:
+        previous = result
         try:
-            (result,) = yield from generators.fetch_many(pgconn)
+            # Most results have arrived with the first one. A generator for each would add a tenth to a small write.
+            if pgconn.is_busy():
+                result = yield from generators.fetch(pgconn)
+            else:
+                result = pgconn.get_result()
+            if result is None and previous is None:
+                raise psycopg.OperationalError("the connection was lost before the pipeline ended")  # noqa: TRY301
         except psycopg.OperationalError:
             if decisive.status == _ERROR:  # The server's error explains why the connection was lost.
                 return decisive, math.inf
             raise
+        if result is None:  # libpq returns None after the result of each step.
+            continue
         if result.status == _END:
             return decisive, skipped
         if decisive.status == _ERROR:

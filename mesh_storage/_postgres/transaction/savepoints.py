@@ -9,12 +9,10 @@ from mesh_storage.errors import MeshStorageError
 class OpenSavepoints:
     """The savepoints that the server has created for one transaction."""
 
-    __slots__ = ("depth", "on_bind")
-
-    def __init__(self) -> None:
-        self.depth = 0
-        self.on_bind: Callable[[Any], None] | None = None
-        """A function that receives each session that asks for the connection, and may move the innermost savepoint."""
+    # These defaults are class attributes, because every call creates an instance.
+    depth = 0
+    on_bind: Callable[[Any], None] | None = None
+    """A function that receives each session that asks for the connection, and may move the innermost savepoint."""
 
     def enter(self, on_bind: Callable[[Any], None] | None) -> None:
         self.depth += 1

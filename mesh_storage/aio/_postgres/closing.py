@@ -10,7 +10,7 @@ from mesh_storage.aio._postgres.transaction import AsyncTransaction
 def release_if_clean(transaction: AsyncTransaction) -> None:
     """Give up the connection if it needs no cleanup. Otherwise, the state stays `OPEN` until `close`."""
     objects = transaction.objects
-    is_unfinished = objects.has_scopes and transaction.commits.progress is not FINISHED
+    is_unfinished = transaction.commits.progress is not FINISHED and objects.has_scopes
     # Without a successful last commit, `close` has to restore the objects from outside. Work that may be retried always
     # needs that step, because it may have edited such objects.
     if is_unfinished and (objects.is_attempt or objects.scopes.has_snapshots):

@@ -20,7 +20,14 @@ from mesh_storage._adapters.sqlalchemy import events_of
 from mesh_storage._postgres.channels import NO_CHANNELS, Channels, build_notification
 from mesh_storage._postgres.transaction.commits import EMPTY, FINISHED, IN_DOUBT, NOTHING, STORED
 from mesh_storage._postgres.transaction.error_mapping import committed_locally, not_committed, of_commit
-from mesh_storage._postgres.transaction.options import COMMIT, COMMIT_ON_CITUS, NOTICES, Durability, TransactionOptions
+from mesh_storage._postgres.transaction.options import (
+    COMMIT,
+    COMMIT_ON_CITUS,
+    NOTICES,
+    READ_ONLY,
+    Durability,
+    TransactionOptions,
+)
 from mesh_storage._postgres.transaction.retry import Retry, is_unavailable_or_timed_out
 from mesh_storage._postgres.transaction.states import OPEN, WITH_EVENTS, CommitToken
 from mesh_storage._util.clock import now
@@ -58,24 +65,21 @@ async def commit(transaction: AsyncTransaction) -> None:
         MeshStorageError: A statement failed, so the transaction was rolled back. That failure is the cause.
         StorageTimeoutError: The commit is on this server only, unconfirmed by the standby. See `.committed`.
     """
-    # Most direct calls end with this case: the block's last commit, without any object to flush or check.
-    is_plain = (
-        transaction.commits.is_last
-        and transaction.session is None
-        and transaction.objects.entries is None
-        and not transaction.savepoints.depth
-    )
+    # Most direct calls end with this case: the block's last commit, without any object to flush.
+    is_plain = transaction.commits.is_last and transaction.session is None and not transaction.savepoints.depth
     # `prepare_commit` also raises if the block has ended, or belongs to the parent process.
     if not is_plain or transaction.state is not OPEN or transaction.process.is_inherited:
         await prepare_commit(transaction)
+    elif transaction.objects.entries is not None and not transaction.has_failed():
+        transaction.objects.check_edits()
     if transaction.is_waiting and await _commit_unconnected(transaction):
         return
     status = transaction.checkout.connection.pgconn.transaction_status
     if transaction.failure is not None or status == ABORTED:
         await _roll_back_and_raise(transaction)
     options = transaction.checkout.options
-    # A direct call may have sent its write without BEGIN, so the server has already committed it.
-    has_autocommitted = is_plain and status == IDLE and options.autocommit
+    # A direct call or a read-only block may have sent its statements without BEGIN, so nothing is left to commit.
+    has_autocommitted = is_plain and status == IDLE and (options.autocommit or options is READ_ONLY)
     if has_autocommitted and not (options.fence or transaction.notifications.changes_versions):
         is_in_time = True
     else:
@@ -165,7 +169,7 @@ async def _commit_on_server(transaction: AsyncTransaction, status: int) -> bool:
 
 async def _check_writes_are_whole(transaction: AsyncTransaction) -> None:
     """Roll back and raise if other code has discarded a part of the writes, as `session.close()` can."""
-    if transaction.connection.has_lost_writes:
+    if transaction.checkout.connection.has_lost_writes:
         await transaction.rollback()
         raise MeshStorageError(
             "closing the session, or the rollback of another Session, has discarded some of the changes, so nothing "

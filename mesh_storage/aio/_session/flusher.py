@@ -137,7 +137,7 @@ class AsyncFlusher:
             self._inherited.flush(objects)
             for entity in self._flushed:
                 self._tracker.track_written(entity)
-            self._outdated.refresh_other_classes(versions)
+            self._outdated.refresh_other_classes(versions, self._tracker.mappers)
         except BaseException as error:
             failure = error
             if isinstance(error, StaleDataError):

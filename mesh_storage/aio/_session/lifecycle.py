@@ -120,8 +120,7 @@ class AsyncSessionLifecycle:
         self._nested.load_expired()
         if self._transaction.connection.has_written:
             # After `disk.host_id = other.id`, the former host's loaded `disks` still contain the disk.
-            with self._outdated.keeping_versions():
-                drop_contradicted(self._session, self._tracker.mappers, self._outdated.refresh_columns)
+            drop_contradicted(self._session, self._tracker.mappers, self._outdated.refresh_keeping_versions)
 
         if before_commit:
             # In `follow_commit`, SQLAlchemy would call the listeners again, although the COMMIT has been sent.
