@@ -9,6 +9,7 @@ from sqlalchemy.orm import InstanceState, Mapper, RelationshipProperty
 
 from mesh_storage._adapters.sqlalchemy import STATE, listen_safely, parents_of
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, Snapshot
+from mesh_storage._mapping.deep_copies import record_removal
 from mesh_storage._mapping.detached_objects import WAS_WATCHED, find_watcher
 from mesh_storage._mapping.snapshots import COPIED_VALUES
 from mesh_storage._util.callers import EDITING
@@ -107,6 +108,8 @@ def _before_replacement(state: _State, members: list[Any], *_: object) -> None:
 
 def _before_member_change(name: str, change: str, state: _State, member: Any, *_: object) -> None:
     _check_related(member)
+    if change == "remove":
+        record_removal(state, name)
     if (snapshot := _before_edit(state)) is not None:
         snapshot.revert(name, member, is_removal=change == "remove")
 
