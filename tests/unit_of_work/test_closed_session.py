@@ -706,10 +706,17 @@ class WithOverride(Session):
         super().close()
 
 
+class WithoutSuper(Session):
+    def close(self, *, flush=False):
+        if flush:
+            self.flush()
+        Session.close(self)
+
+
 @pytest.mark.parametrize(
     "session_class",
-    [WithMixin, type("Child", (WithOverride,), {}), sessionmaker(class_=WithOverride)],
-    ids=["mixin", "subclass", "sessionmaker"],
+    [WithMixin, type("Child", (WithOverride,), {}), sessionmaker(class_=WithOverride), WithoutSuper],
+    ids=["mixin", "subclass", "sessionmaker", "without super"],
 )
 def test_inherited_override_of_close_runs_and_keeps_the_writes_of_a_savepoint(opened, storage, session_class):
     with MeshStorage.open(opened[1], session_class=session_class) as custom, custom.begin() as uow, uow.savepoint():

@@ -1,7 +1,7 @@
 """Support for the Session class of an application, from which `uow.session` inherits."""
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any, cast
 
@@ -40,19 +40,6 @@ SESSION_EVENTS: Mapping[str, tuple[str, ...]] = {
     name: (WRITES,) if name in _WRITE_EVENTS else ALL_CALLS for name in SESSION_EVENT_NAMES
 }
 """Maps each Session event to the calls (reads or writes) that need a Session if the event has a listener."""
-
-
-class ClosingSession(Session):
-    """Intercepts `close` and `reset` beneath the application's class, whose overrides therefore run as usual."""
-
-    def _close_with(self, close: Callable[[], None]) -> None:
-        raise NotImplementedError
-
-    def close(self) -> None:
-        self._close_with(super().close)
-
-    def reset(self) -> None:
-        self._close_with(super().reset)
 
 
 class SessionFactory(FallbackReasons):
@@ -164,11 +151,4 @@ def _check_async_class(given: object) -> None:
 def _combine_classes(library_class: type, application_class: type) -> type:
     if application_class is Session:
         return library_class
-    bases = [library_class, application_class]
-    if ClosingSession in library_class.__mro__:
-        # Any inherited method may call `super().close()`, so list its class before `ClosingSession`. An intermediate
-        # class would give the same order, but would run the application's `__init_subclass__` twice.
-        inherited = application_class.__mro__[1 : application_class.__mro__.index(Session)]
-        bases += [base for base in inherited if not base.__module__.startswith("typing")]  # `Generic` cannot be listed.
-        bases.append(ClosingSession)
-    return type(application_class.__name__, tuple(bases), {})
+    return type(application_class.__name__, (library_class, application_class), {})

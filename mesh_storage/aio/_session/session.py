@@ -40,7 +40,7 @@ from mesh_storage._mapping.session.conflicts import check_row, list_read_values,
 from mesh_storage._mapping.session.load_filters import has_filters
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.session.queries import SessionQueries
-from mesh_storage._mapping.session.session_class import SESSION_EVENTS, ClosingSession
+from mesh_storage._mapping.session.session_class import SESSION_EVENTS
 from mesh_storage._mapping.session.shared_values import copy_shared_documents
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
@@ -110,7 +110,7 @@ class _Block:
             self.rollback()
 
 
-class AsyncJoinedSession(HookedSession, ClosingSession):
+class AsyncJoinedSession(HookedSession):
     """An ORM session that joins its unit of work's transaction when it first needs the database."""
 
     _commit_unit: Callable[[], Any] | None = None
