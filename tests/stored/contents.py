@@ -1,6 +1,6 @@
 """Create and read the contents of the stored data samples.
 
-tools/samples.py runs this file with the release that creates a sample, so it may use only APIs that every release has.
+tools/samples.py runs this file with the release that creates a sample, which may lack the newer APIs.
 """
 
 import inspect
@@ -29,6 +29,7 @@ from mesh_storage import (
 
 MODELS = (Mesh, Node, Route, Message, StateEntry, NodeState, LogEntry, RoutingEntry, ConfigEntry)
 PAGED = ("meshes", "nodes", "routes", "messages", "state")
+RECEIVER = "with results"
 JOIN_KEY = "sésame \U0001f511"
 OWN = """
     CREATE TYPE kind AS ENUM ('edge', 'core');
@@ -61,6 +62,22 @@ def fill(storage: MeshStorage) -> None:
         uow.routing_table.put("b", {"next_hop": "c"})
         uow.runtime_config.put("number", 10**30)
         uow.runtime_config.put("text", "")
+
+
+def end_deliveries(storage: MeshStorage) -> None:
+    """Leave a result of each kind for one receiver."""
+    messages = storage.messages
+    for name in ("done", "failed", "cancelled"):
+        messages.send(Message(id=name, from_node="a", to_node=RECEIVER, json={"command": name}))
+    messages.ack(messages.claim(RECEIVER), json={"size": 1.5})
+    messages.fail(messages.claim(RECEIVER), result=b"\xff")
+    messages.withdraw("cancelled")
+
+
+def read_history(storage: MeshStorage, after: str | None = None) -> list[list[str]]:
+    """Return the results of `end_deliveries`, or those behind a cursor."""
+    results = storage.messages.history(RECEIVER, after=after).items
+    return [[result.message_id, result.state, words(result.result), words(result.at)] for result in results]
 
 
 def read(uow: UnitOfWork) -> dict[str, Any]:
@@ -102,6 +119,10 @@ def main() -> None:
     expected: dict[str, Any] = {}
     with MeshStorage.open(url) as storage:
         fill(storage)
+        if hasattr(getattr(storage, "messages", None), "history"):
+            end_deliveries(storage)
+            cursor = storage.messages.history(RECEIVER, limit=1).next
+            expected["history"] = {"results": read_history(storage), "cursor": cursor}
         with storage.begin() as uow:
             expected["pages"] = pages(uow)
             if hasattr(uow, "changes"):
