@@ -143,8 +143,9 @@ if find_spec("pytest_asyncio") is not None:
     _mesh_storage_asyncio_loop = import_module("pytest_asyncio").fixture(_keep_asyncio_loop, loop_scope="function")
 
 
+# The return type is quoted, because pytest 8 evaluates the annotations of a fixture.
 @pytest.fixture
-def async_mesh_storage(request: pytest.FixtureRequest, mesh_storage_url: str) -> Iterator[AsyncMeshStorage]:
+def async_mesh_storage(request: pytest.FixtureRequest, mesh_storage_url: str) -> "Iterator[AsyncMeshStorage]":  # noqa: UP037
     """Yield an async storage on the test's database, for anyio's plugin or pytest-asyncio.
 
     It belongs to the event loop that uses it first, so a plain test can also give it to an application's `lifespan`.
