@@ -109,7 +109,7 @@ def _before_replacement(state: _State, members: list[Any], *_: object) -> None:
 def _before_member_change(name: str, change: str, state: _State, member: Any, *_: object) -> None:
     _check_related(member)
     if change == "remove":
-        record_removal(state, name)
+        record_removal(state, name, member)
     if (snapshot := _before_edit(state)) is not None:
         snapshot.revert(name, member, is_removal=change == "remove")
 

@@ -20,6 +20,7 @@ from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage._adapters.sqlalchemy import events_of, is_clean, originals_of
 from mesh_storage._adapters.sqlalchemy.flush import abort_flush, list_changes
+from mesh_storage._mapping.deep_copies import check_collections
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.session.conflicts import check_assigned_versions, check_flush
 from mesh_storage._mapping.session.outdated import OutdatedObjects
@@ -223,6 +224,7 @@ class AsyncFlusher:
         outdated = self._outdated
         for entity in chain(new, changed):
             preparer_of(model_of(entity.__class__)).check_assigned(entity, in_flush=True)
+        check_collections(map(instance_state, changed))
         check_assigned_versions(self._session, outdated, chain(changed, deleted))
         # These are empty until the block commits and continues, or an object joins from outside.
         if outdated.columns or outdated.relationships or outdated.unverified:

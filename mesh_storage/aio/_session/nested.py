@@ -11,7 +11,7 @@ from typing import Any
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
-from mesh_storage._adapters.sqlalchemy import events_of, list_states, parents_of
+from mesh_storage._adapters.sqlalchemy import events_of, finish_close, list_states, parents_of
 from mesh_storage._mapping.detached_objects import CLOSED
 from mesh_storage._mapping.related_objects import Loaded, list_loaded
 from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
@@ -123,7 +123,7 @@ class AsyncNestedTransactions:
         if self._is_closing and not self._by_depth:
             self._is_closing = False
             if is_closed and not self._session.in_nested_transaction():
-                Session.close(self._session)  # The application's override has run already.
+                finish_close(self._session)
 
     def announce_begin(self) -> None:
         """Call the `after_begin` listeners again, because a rollback to a savepoint has undone their SQL."""

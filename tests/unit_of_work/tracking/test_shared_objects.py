@@ -261,3 +261,15 @@ def test_object_of_a_mirror_is_refused_but_its_copy_is_not(storage, node, misuse
             MIRROR_MISUSES[misuse](storage, mirror[node.id])
         assert (mirror[node.id].port, mirror[node.id].labels) == (node.port, node.labels)
         MIRROR_MISUSES[misuse](storage, copy.deepcopy(mirror[node.id]))
+
+
+def test_object_that_was_closed_and_edited_in_a_savepoint_can_be_updated(storage, raw):
+    storage.repository(Report).add(Report(id=1, data={"count": 0}))
+    with storage.begin() as uow:
+        uow.state.put("earlier write", b"")
+        with uow.savepoint():
+            report = uow.repository(Report).get(1)
+            uow.session.close()
+            report.data["count"] = 1
+        uow.repository(Report).update(report)
+    assert raw.execute("SELECT data FROM reports").fetchall() == [({"count": 1},)]
