@@ -137,6 +137,7 @@ def test_table_has_stopped_growing_after_a_million_runs(programs, monkeypatch):
                     storage.run(lambda uow: uow.node_states.put("a", {}), attempts=1)
                 sizes.append(value(admin, "SELECT pg_total_relation_size('mesh_commits')"))
     print(f"{time.monotonic() - started:.0f} s; bytes after each 100,000 runs: {sizes}")
-    # Without pruning, the table would double in the second half, to about 100 MB.
-    assert sizes[-1] <= 1.25 * sizes[4]
+    # Without pruning, the table would double in the second half, to about 100 MB. A single size is no baseline, because
+    # a vacuum may just have truncated the table.
+    assert sizes[-1] <= 1.25 * max(sizes[:5])
     assert sizes[-1] < 10_000_000

@@ -301,6 +301,7 @@ def owned(url: str) -> Iterator[str]:
     place, _, parameters = url.removeprefix("postgresql://").rpartition("@")[2].partition("?")
     yield f"postgresql://{quote(OWNER, '')}:hush@{place.partition('/')[0]}/{quote(ANY, '')}?{parameters}"
     execute_with(url, [ANY], "DROP DATABASE {} WITH (FORCE)")
+    execute_with(url, [OWNER, READER], "DROP OWNED BY {}, {} CASCADE")  # A restore into `url` keeps the owners.
     execute_with(url, [OWNER, READER], "DROP ROLE {}, {}")
 
 

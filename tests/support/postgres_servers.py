@@ -291,9 +291,10 @@ class Replication:
         execute(standby, "SELECT pg_promote()")
         self.primary = standby
 
-    def follow(self, standby: PostgresServer) -> None:
-        """Point a standby at the current primary."""
-        place = f"host={self.primary.connect['host']} port={self.primary.port} user=postgres"
+    def follow(self, standby: PostgresServer, upstream: PostgresServer | None = None) -> None:
+        """Point a standby at another server, by default the current primary."""
+        upstream = upstream or self.primary
+        place = f"host={upstream.connect['host']} port={upstream.port} user=postgres"
         secret = PASSWORD.replace("\\", "\\\\").replace("'", "\\'")
         conninfo = f"{place} password='{secret}' application_name={_STANDBY}"
         reconfigure(standby.connect, f"ALTER SYSTEM SET primary_conninfo = '{conninfo.replace(chr(39), chr(39) * 2)}'")

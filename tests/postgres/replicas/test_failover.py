@@ -114,8 +114,12 @@ def test_standby_switched_to_another_primary_is_no_longer_read(own_servers: Repl
     primary, (new, other) = own_servers.primary, own_servers.standbys
     with opens(own_servers, replica_url=own_servers.url(other), replica_timeout=0.5) as storage:
         assert read(storage, after=put(storage, b"before")) == (b"before", other.port)
+        # The old primary keeps writing. If `other` still received that WAL after the promotion, it could pass the start
+        # of the new timeline, and would never follow it.
+        own_servers.follow(other, new)
+        assert eventually(lambda: (primary.port,) not in execute(other, "SELECT sender_port FROM pg_stat_wal_receiver"))
+        own_servers.await_replay(new)
         own_servers.promote(new)
-        own_servers.follow(other)
         execute(new, FILL)
         own_servers.await_replay(other)
         position = put(storage, b"after")
