@@ -17,7 +17,7 @@ from mesh_storage._postgres.statement import InsertTemplate, Row, Statement, Sta
 from mesh_storage._queue.sql.claim import HAS_EXPIRED
 from mesh_storage._queue.sql.common import ByReceivers, find_message, find_messages, is_listed, statement
 from mesh_storage._queue.sql.settle import join_leases, lease_rows, unnest_rows
-from mesh_storage._queue.types import Delivery, State, get_message_id
+from mesh_storage._queue.types import State
 from mesh_storage._util import json_bytes
 from mesh_storage.models.tables import HAS_LISTED_MESSAGE, MESSAGE_OF_RESULTS, OUTCOMES
 
@@ -296,17 +296,10 @@ STORED = statement(f"SELECT statement_timestamp(), ARRAY({find_messages('id')})"
 """Selects the current time, and an array of the given message ids that exist in `mesh_messages`."""
 
 
-def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:
-    return {
-        "receiver": [delivery.receiver for delivery in deliveries],
-        "message_id": [get_message_id(delivery) for delivery in deliveries],
-        "token": [delivery.token for delivery in deliveries],
-    }
-
-
-def of_cancelled(receivers: list[str], ids: list[str], tokens: list[int]) -> dict[str, object]:
-    """Return the parameters of `KEEP` for cancelled deliveries."""
-    return {"receiver": receivers, "message_id": ids, "token": tokens, "at": [], "state": "cancelled", "result": None}
+def of_claims(rows: Sequence[Row], state: str, result: bytes | None) -> dict[str, object]:
+    """Return the parameters of `KEEP` for deliveries that are given as their receivers, message ids and tokens."""
+    receivers, ids, tokens = map(list, zip(*rows, strict=True))
+    return {"receiver": receivers, "message_id": ids, "token": tokens, "at": [], "state": state, "result": result}
 
 
 def of_removed(rows: Sequence[Row]) -> dict[str, object]:

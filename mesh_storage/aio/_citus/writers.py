@@ -68,8 +68,8 @@ class AsyncWriter(Protocol):
         """Delete a leased delivery unless it has an ordering key, record its result, and return its row."""
         ...
 
-    async def record_results(self, deliveries: list[Delivery], state: str, result: bytes | None) -> None:
-        """Store the outcome of deliveries that this transaction has removed."""
+    async def record_results(self, claims: list[Row], state: str, result: bytes | None) -> None:
+        """Store the outcome of removed deliveries, each of which is given as its receiver, message id and token."""
         ...
 
     async def plan_withdrawal(self, message_id: str) -> list[Step]:
@@ -145,9 +145,8 @@ class AsyncServerWriter(AsyncWriter):
     async def acknowledge_with_result(self, delivery: Delivery, result: bytes) -> list[Row]:
         return await self._transaction.fetch_all(ack.ACK_ONE_WITH_RESULT, {**settle.lease(delivery), "result": result})
 
-    async def record_results(self, deliveries: list[Delivery], state: str, result: bytes | None) -> None:
-        outcome: Parameters = {**outcomes.claims(deliveries), "at": [], "state": state, "result": result}
-        await self._transaction.execute(outcomes.KEEP, outcome)
+    async def record_results(self, claims: list[Row], state: str, result: bytes | None) -> None:
+        await self._transaction.execute(outcomes.KEEP, outcomes.of_claims(claims, state, result))
 
     async def plan_withdrawal(self, message_id: str) -> list[Step]:
         return [(delete.WITHDRAW, {"message_id": message_id})]
@@ -220,11 +219,11 @@ class AsyncCitusWriter(AsyncWriter):
         self._transaction.require_transaction()
         if not await self._transaction.execute(ack.ACK_ONE, settle.lease(delivery)):
             return []
-        await self.record_results([delivery], "done", result)
+        await self.record_results([identify_lease(delivery)], "done", result)
         return [(delivery.receiver, get_message_id(delivery))]
 
-    async def record_results(self, deliveries: list[Delivery], state: str, result: bytes | None) -> None:
-        await self._insert(citus_sql.RECORD, [(*identify_lease(delivery), state, result) for delivery in deliveries])
+    async def record_results(self, claims: list[Row], state: str, result: bytes | None) -> None:
+        await self._insert(citus_sql.RECORD, [(*claim, state, result) for claim in claims])
 
     async def plan_withdrawal(self, message_id: str) -> list[Step]:
         parameters = {"message_id": message_id}

@@ -373,12 +373,13 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         )
         await self._unblock_from_arrays(heads)
         if ids:
-            cancelled = outcomes.of_cancelled(names, ids, tokens)
-            tenant_columns: list[str] = []
-            if app_columns[0] != "{}":  # The application has added columns to the deliveries.
-                tenant_columns = await self._fetch_value(outcomes.TENANT_COLUMNS) or []
-                cancelled["delivery"] = app_columns
-            await self._transaction.execute(outcomes.build_keep(*tenant_columns), cancelled)
+            cancelled: list[Row] = [*zip(names, ids, tokens, strict=True)]
+            has_app_columns = app_columns[0] != "{}"
+            if has_app_columns and (tenant_columns := await self._fetch_value(outcomes.TENANT_COLUMNS)):
+                outcome = {**outcomes.of_claims(cancelled, "cancelled", None), "delivery": app_columns}
+                await self._transaction.execute(outcomes.build_keep(*tenant_columns), outcome)
+            else:  # On Citus, the writer's statement avoids a two-phase commit.
+                await self._writer.record_results(cancelled, "cancelled", None)
         while has_expired:
             has_expired = await self._sweep([*receivers], met=[])
         return len(ids or ())

@@ -239,7 +239,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
         # The caller may pass two claims of the same delivery, if the delivery was claimed again after its lease
         # expired. Only the newer claim can still be valid, so the result is recorded for the newer claim.
         latest = {(delivery.receiver, get_message_id(delivery)): delivery for delivery in group}
-        if kept := [delivery for name, delivery in latest.items() if name in names]:
+        if kept := [identify_lease(delivery) for name, delivery in latest.items() if name in names]:
             writer = await self._load_writer()
             await writer.record_results(kept, state, result)
         if len(held) == len(group):
