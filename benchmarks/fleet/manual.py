@@ -2,10 +2,12 @@
 
 import re
 import sys
+from pathlib import Path
 from types import ModuleType
 
 import uvicorn
 
+import mesh_storage
 from benchmarks.fleet.plan import HOST, Plan
 from tools.archives import ROOT
 
@@ -14,7 +16,8 @@ _TEXT = "".join((ROOT / "docs" / page).read_text() for page in ("long-polling.md
 
 def import_example(name: str) -> ModuleType:
     """Import a module of examples/devices, whose `service` the package in examples would hide."""
-    code = (ROOT / "examples/devices" / f"{name}.py").read_text()
+    tree = Path(mesh_storage.__file__).parents[1]  # Another release runs its own example, which fits its API.
+    code = (tree / "examples/devices" / f"{name}.py").read_text()
     module = sys.modules[name] = ModuleType(name)
     exec(compile(code, f"{name}.py", "exec", dont_inherit=True), vars(module))  # noqa: S102 - our own example
     return module

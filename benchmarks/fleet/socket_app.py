@@ -16,7 +16,9 @@ def serve(url: str, plan: Plan, port: int) -> None:
     """Serve until SIGTERM. The benchmark adds the telemetry and the periodic tasks of its HTTP service."""
     os.environ["OPERATOR_KEY"] = OPERATOR_KEY
     with patch.object(AsyncMeshStorage, "open", partial(AsyncMeshStorage.open, url, telemetry=enable_features(plan))):
-        service, secured, _ = [manual.import_example(name) for name in ("service", "secured", "push")]
+        service = manual.import_example("service")
     monitor = partial(run_periodic_tasks, service.storage, LibraryService(service.storage, plan), plan, [""])
-    secured.tasks[secured.tasks.index(service.monitor_nodes)] = monitor
-    manual.run_uvicorn("push", plan, port)
+    with patch.object(service, "monitor_nodes", monitor):
+        manual.import_example("secured")
+        manual.import_example("push")
+        manual.run_uvicorn("push", plan, port)

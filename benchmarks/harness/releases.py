@@ -15,9 +15,9 @@ from tools.archives import extract_commit
 
 @contextmanager
 def extract_release(commit: str) -> Generator[Path]:
-    """Yield a temporary directory that holds a commit's library and migrations."""
+    """Yield a temporary directory that holds a commit's library, migrations and example services."""
     with tempfile.TemporaryDirectory(prefix="release-") as name:
-        extract_commit(commit, Path(name), "mesh_storage", "alembic")
+        extract_commit(commit, Path(name), "mesh_storage", "alembic", "examples")
         yield Path(name).resolve()
 
 

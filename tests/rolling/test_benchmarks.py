@@ -28,6 +28,18 @@ def test_fleet_rolls_forward_and_back_without_losing_a_command() -> None:
     assert replace(result, errors={"send: UnavailableError": 1}).find_violations()
 
 
+@pytest.mark.parametrize("websockets", [False, True])
+def test_previous_release_serves_a_fleet_with_its_own_example(*, websockets: bool) -> None:
+    from benchmarks.fleet.plan import Plan
+    from benchmarks.fleet.run import run_fleet
+    from benchmarks.harness.releases import extract_release
+
+    plan = Plan("library", 200, 3, features=("tokens",), http=1, websockets=websockets)
+    with extract_release(PREVIOUS_COMMIT) as release:
+        result = run_fleet(plan, None, library=release)
+    assert (result.unfinished, result.errors) == (0, {})
+
+
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="Valgrind is not installed")
 def test_call_is_counted_with_both_releases(capsys: pytest.CaptureFixture[str]) -> None:
     from benchmarks.cost.__main__ import main
