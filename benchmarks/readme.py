@@ -87,7 +87,7 @@ def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
     polls = _find_planned_nodes(fleets, "HTTP")
     return (
         f"{_format_jobs()}\n\n"
-        f"The client and PostgreSQL shared {report.machine['CPUs']} cores ({report.machine['Processor']}), and some "
+        f"The client and PostgreSQL shared {report.machine['CPUs']} cores, and some "
         "ratios vary by a third between days, so measure your own.\n\n"
         "The library is [slower](docs/performance.md) than handwritten SQL for single calls in a unit of work and for "
         "bulk work. "

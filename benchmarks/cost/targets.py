@@ -58,7 +58,7 @@ CPU_LIMITS = {
     ("page of 100", "unit of work"): CpuLimit(0.55, SESSION),
     ("add", "unit of work"): CpuLimit(0.6, SESSION),
     ("get and update", "run"): CpuLimit(1.1, UNPROTECTED),
-    ("add_many of 1,000", "unit of work"): CpuLimit(0.3, SESSION),
+    ("add_many of 1,000", "unit of work"): CpuLimit(0.26, SESSION),
     **{(name, "direct"): CpuLimit(RELEASE_LIMIT, PREVIOUS_VERSION) for name in ("put", "get", "page of 100")},
     **{
         (name, form): CpuLimit(RELEASE_LIMIT, PREVIOUS_VERSION)

@@ -15,9 +15,9 @@ class Limit(NamedTuple):
     round_trips: int | None = None
 
 
-def _limit_versioned_edit(rows: int) -> Limit:
+def _limit_versioned_edit(cpu_ratio: float, rows: int) -> Limit:
     """Allow one round trip for each 400 rows, but at least the three that read, write and commit."""
-    return Limit(0.3, round_trips=max(3, rows // 400))
+    return Limit(cpu_ratio, round_trips=max(3, rows // 400))
 
 
 MEAN_LIMIT = 0.75
@@ -31,12 +31,12 @@ LIMITS = {
     "delete node": Limit(0.55),
     "direct add": Limit(0.55),
     "direct put": Limit(0.55),
-    "direct get, update versioned": Limit(0.55),
+    "direct get, update versioned": Limit(0.51),
     "uow.session: select 2,000 JSON": Limit(1.6),
-    "edit 1,000 nodes": _limit_versioned_edit(1000),
-    "edit 10,000 nodes": _limit_versioned_edit(10_000),
-    "edit 1,000 accounts": _limit_versioned_edit(1000),
-    "edit 1,000 documents": Limit(1.2),
+    "edit 1,000 nodes": _limit_versioned_edit(0.22, rows=1000),
+    "edit 10,000 nodes": _limit_versioned_edit(0.27, rows=10_000),
+    "edit 1,000 accounts": _limit_versioned_edit(0.3, rows=1000),
+    "edit 1,000 documents": Limit(1.11),
     "add_many 1,000 items": Limit(0.5),
     "add_many 1,000 documents": Limit(0.7),
     "put_many 1,000 items": Limit(0.9),
@@ -44,7 +44,7 @@ LIMITS = {
     "delete 1,000 items, flushing each": Limit(0.55),
     "200 finds, holding 2,000 JSON": Limit(0.7),
     "uow.session: 100 JSON queries, holding 2,000 JSON": Limit(4),
-    "20 savepoints, holding 2,000 JSON": Limit(4),
+    "20 savepoints, holding 2,000 JSON": Limit(3.85),
     "50 commits, holding 2,000 JSON": Limit(4),
     "async: get, edit versioned": Limit(0.55),
     "async: uow.session: get, edit": Limit(1.15),
