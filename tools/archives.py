@@ -7,9 +7,9 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-PREVIOUS_VERSION = "0.11.0"
-PREVIOUS_COMMIT = "4ff1cbd"
-PREVIOUS_HEAD = "0041"
+PREVIOUS_VERSION = "0.12.0"
+PREVIOUS_COMMIT = "a06e1af"
+PREVIOUS_HEAD = "0044"
 """The head revision of the previous release."""
 
 

@@ -16,6 +16,8 @@ _LARGE_FLEET = 20_000
 _FIRST_CAPACITY = {False: 80_000, True: 14_000}
 """The size at which the search begins, without and with WebSockets."""
 _PSYCOPG = "psycopg"
+_RELEASE_LIMIT = 1.1
+"""The limit for a command's median, relative to the previous release."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +69,7 @@ def _compare_latency(plan: Plan, release: Path) -> Iterator[Comparison]:
         theirs = _measure_median(replace(sized, service="baseline"))
         yield Comparison(_name_median(sized), _PSYCOPG, _measure_median(sized), theirs, 2)
     large = replace(plan, nodes=_LARGE_FLEET, http=2 * plan.http)  # One process cannot hold that many sockets.
-    yield _compare_with_release(large, release, 1 / 3)
+    yield _compare_with_release(large, release)
 
 
 def _compare_capacity(plan: Plan, release: Path) -> Iterator[Comparison]:
@@ -75,12 +77,12 @@ def _compare_capacity(plan: Plan, release: Path) -> Iterator[Comparison]:
     ours = _find_capacity(plan, ROOT, theirs)
     name = f"Capacity in nodes{', WebSockets' if plan.websockets else ''}"
     yield Comparison(name, PREVIOUS_VERSION, ours, theirs, 0.95, is_minimum=True)
-    yield _compare_with_release(replace(plan, nodes=theirs * 4 // 5), release, 1.1)
+    yield _compare_with_release(replace(plan, nodes=theirs * 4 // 5), release)
 
 
-def _compare_with_release(plan: Plan, release: Path, limit: float) -> Comparison:
+def _compare_with_release(plan: Plan, release: Path) -> Comparison:
     theirs = _measure_median(plan, release)
-    return Comparison(_name_median(plan), PREVIOUS_VERSION, _measure_median(plan), theirs, limit)
+    return Comparison(_name_median(plan), PREVIOUS_VERSION, _measure_median(plan), theirs, _RELEASE_LIMIT)
 
 
 def _name_median(plan: Plan) -> str:

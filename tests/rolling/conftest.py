@@ -15,7 +15,7 @@ from tests.support.processes import ROOT
 from tools.archives import PREVIOUS_COMMIT, PREVIOUS_HEAD, PREVIOUS_VERSION, MissingCommitError, extract_commit
 
 PROGRAMS = Path(__file__).parent / "programs"
-_HEADS = {PREVIOUS_COMMIT: PREVIOUS_HEAD, "2f91fdc": "0039"}
+_HEADS = {PREVIOUS_COMMIT: PREVIOUS_HEAD, "4ff1cbd": "0041"}
 """The head revisions of the previous release, and of the last release with an earlier head."""
 OLDER_COMMIT, OLDER_HEAD = next((commit, head) for commit, head in _HEADS.items() if head < schema.head())
 """The newest release whose database needs a migration."""

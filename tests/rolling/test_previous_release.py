@@ -186,8 +186,8 @@ def test_roles_of_an_older_release_need_no_new_grant(mesh_storage_databases, old
                 assert storage.run(lambda uow: uow.state.put("b", uow.state.get("a").value)).value == b"kept"
 
 
-def test_previous_release_reads_failed_and_cancelled_results(
-    mesh_storage: MeshStorage, mesh_storage_url: str, release: Release
+def test_older_release_reads_failed_and_cancelled_results(
+    mesh_storage: MeshStorage, mesh_storage_url: str, older_release: Release
 ) -> None:
     sent = mesh_storage.messages.send(message(1), receivers=["a", "b"])
     mesh_storage.messages.fail(mesh_storage.messages.claim("a"), json="broken")
@@ -199,4 +199,4 @@ with MeshStorage.open() as storage:
     assert storage.messages.count_results({sent.id!r}) == dict(failed=1, cancelled=1)
     assert [result.state for result in storage.messages.results({sent.id!r})] == ["failed", "cancelled"]
 """
-    assert release.run(mesh_storage_url, "-c", program) == (0, "")
+    assert older_release.run(mesh_storage_url, "-c", program) == (0, "")
