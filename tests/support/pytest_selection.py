@@ -22,6 +22,7 @@ TOOLS_IN_CI = (
     "benchmarks/test_equal_work.py",
     "benchmarks/test_jobs.py",
     "tools/test_private_apis.py",
+    "tools/test_sqlalchemy_suite.py",
 )
 
 
