@@ -10,11 +10,10 @@ from operator import call
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy.orm import InstanceState, PassiveFlag
-from sqlalchemy.orm.attributes import get_history, instance_state
+from sqlalchemy.orm import InstanceState
+from sqlalchemy.orm.attributes import instance_state
 
-from mesh_storage._adapters.sqlalchemy import originals_of
-from mesh_storage._adapters.sqlalchemy.object_state import Snapshot
+from mesh_storage._adapters.sqlalchemy.object_state import Snapshot, list_edited
 from mesh_storage._mapping.mutation_tracking import changed_since_read, fingerprint_unchecked, get_documents
 from mesh_storage._mapping.snapshots import Scopes
 from mesh_storage.errors import InvalidInputError
@@ -33,7 +32,6 @@ WAS_WATCHED = "mesh_storage.watched"
 """A key in `InstanceState.info`, by which a listener can tell a new object from one that it may have to report."""
 
 _MIN_SWEEP_THRESHOLD = 1000
-_WITHOUT_LOADING = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS
 _watchers = WeakKeyDictionary[_State, "tuple[ref[DetachedObjects], str]"]()
 """Maps each watched object to its watcher, and to the explanation for the error."""
 
@@ -129,7 +127,7 @@ class DetachedObjects:
 
     def check(self) -> None:
         """Raise `InvalidInputError` if an object has an edit that no write has stored."""
-        edits = [(state, name) for state in self._edited for name in _list_assigned(state)]
+        edits = [(state, name) for state in self._edited for name in list_edited(state)]
         edits += [(state, name) for state in self._with_documents for name in self._list_changed_in_place(state)]
         for state, name in edits:
             if state.session_id is None:  # Otherwise, the Session that it has joined since will store the edit.
@@ -157,10 +155,6 @@ class DetachedObjects:
         alive = [*changed, *(entity for state in states if (entity := state.obj()) is not None)]
         self._with_documents.update((instance_state(entity), entity) for entity in alive)
         self._sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * len(self._with_documents))
-
-
-def _list_assigned(state: _State) -> list[str]:
-    return [name for name in originals_of(state) if get_history(state.obj(), name, _WITHOUT_LOADING).has_changes()]
 
 
 def _fingerprint_changes(state: _State) -> dict[str, bytes]:

@@ -13,6 +13,7 @@ from mesh_storage._mapping.deep_copies import record_removal
 from mesh_storage._mapping.detached_objects import WAS_WATCHED, find_watcher
 from mesh_storage._mapping.snapshots import COPIED_VALUES
 from mesh_storage._util.callers import EDITING
+from mesh_storage.models.labels import TrackedLabels
 from mesh_storage.models.runtime import RUNTIME_MODELS
 from mesh_storage.models.shared_objects import check_not_shared
 
@@ -61,7 +62,7 @@ def _report_construction(state: _State, *_: object) -> None:
 def _attach_copied_values(state: _State, copied_state: dict[str, Any]) -> None:
     """Give a deep copy the values that it starts with, because `model_copy(update=...)` leaves no history."""
     info = copied_state.get("info", {})
-    if state.key is not None and COPIED_VALUES not in info:
+    if state.key is not None and info.get(COPIED_VALUES) is None:
         values = {name: value for name, value in state.dict.items() if name in state.mapper.columns}
         copied_state["info"] = {**info, COPIED_VALUES: values}
 
@@ -80,7 +81,9 @@ def _before_edit(state: _State, column: str | None = None, value: Any = None) ->
     return snapshot
 
 
-def _before_assignment(name: str, state: _State, value: Any, *_: object) -> None:
+def _before_assignment(name: str, state: _State, value: Any, former: Any, *_: object) -> None:
+    if former.__class__ is TrackedLabels and former is not value:
+        former.node = None  # The caller may go on to change its former labels, for example to find the removed ones.
     if state.session_id is not None:
         return
     # Constructors make most assignments. Their objects are neither stored nor watched, and only a retry restores them.

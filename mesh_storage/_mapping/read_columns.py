@@ -36,6 +36,12 @@ def list_read_columns(elements: Iterable[Any]) -> ReadColumns:
     return frozenset(names)
 
 
+def list_read_tables(elements: Iterable[Any]) -> frozenset[str]:
+    """Return the names of the tables and views that SQL expressions select from, including in their subqueries."""
+    parts = (part for element in elements for part in visitors.iterate(element))
+    return frozenset(part.name for part in parts if isinstance(part, sa.TableClause))
+
+
 def list_compared_columns(query: sa.Select[Any]) -> ReadColumns:
     """Like `list_read_columns`, without the columns that only fill objects. A known object keeps its own values."""
     expressions = [column for column in query.selected_columns if not isinstance(column, sa.Column)]

@@ -47,6 +47,7 @@ _BY_SQLSTATE: dict[str, type[MeshStorageError]] = {
     "3F000": SchemaMismatchError,  # invalid_schema_name
     "42501": ConfigurationError,  # insufficient_privilege
     "42703": SchemaMismatchError,  # undefined_column
+    "428C9": InvalidInputError,  # generated_always
     "42P05": ConfigurationError,  # duplicate_prepared_statement, see _PREPARED_ELSEWHERE
     "42P01": SchemaMismatchError,  # undefined_table
     "55P03": StorageTimeoutError,  # lock_not_available
@@ -91,6 +92,7 @@ _ADVICE = {
     "0A000": "The server does not support this operation; for the limits of a distributed database, see docs/citus.md.",
     "42501": "The database role lacks a privilege; grant it with mesh-storage roles (see docs/roles.md).",
     "42703": _MISSING,
+    "428C9": "The server generates this column: omit its value, or declare it with Identity(always=False).",
     "42P01": _MISSING,
     "2200H": "A sequence is exhausted, so the server refuses new rows: change it and its column to bigint.",
     "25006": "the server is read-only: it is a standby or a demoted primary, or default_transaction_read_only is on.",

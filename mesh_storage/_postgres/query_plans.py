@@ -105,6 +105,7 @@ TRIGGER_FUNCTIONS = (
     *("mesh_log_change", "mesh_node_lost", "mesh_version", "mesh_entry_version", "mesh_delivery_seq"),
     *("mesh_changes_begin", "mesh_changes_keep", "mesh_changes_lost", "mesh_ambiguous_state"),
 )
+_FIRST_USER_OID = 16384
 # The bits of `tgtype` are 4 for INSERT, 8 for DELETE and 16 for UPDATE.
 INSPECT = f"""
     WITH RECURSIVE triggers AS (
@@ -128,22 +129,31 @@ INSPECT = f"""
     ), string_agg(command || ' ' || (SELECT relname FROM pg_class WHERE oid = relation), ','), (
         SELECT json_agg(DISTINCT attname) FROM pg_attrdef JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum
         WHERE attgenerated <> ''
+    ), (
+        SELECT json_agg(DISTINCT relname) FROM pg_class WHERE relkind = 'v' AND oid >= {_FIRST_USER_OID}
     ) FROM firing
 """.encode()  # noqa: S608 - no user input
-"""Selects whether the database is distributed, the writes that fire application triggers, and the generated columns."""
+"""Selects whether the database is distributed, the writes that fire triggers, generated columns and views."""
 
 
 class IndexPlans:
     """Chooses the statements that get the settings in one database, from the result of `INSPECT`."""
 
-    def __init__(self, is_distributed: str, triggered: str, generated: str) -> None:
+    def __init__(self, is_distributed: str, triggered: str, generated: str, views: str) -> None:
         self._is_distributed = is_distributed == "t"
         # An INSERT may update a conflicting row.
         self._triggered = {*triggered.split(","), *triggered.replace("UPDATE ", "INSERT INTO ").split(",")}
         self.generated_columns = frozenset[str](json.loads(generated or "[]"))
+        self.views = frozenset[str](json.loads(views or "[]"))
 
     def has_update_trigger(self, table: str) -> bool:
         return f"UPDATE {table}" in self._triggered
+
+    def has_write_trigger(self, table: str) -> bool:
+        """Return whether an INSERT or an UPDATE of a table fires an application's trigger."""
+        return (
+            f"INSERT INTO {table}" in self._triggered
+        )  # An upsert may update, so UPDATE triggers are listed here too.
 
     def choose(self, statement: Statement, *, replaces_plans: bool) -> Wrapping | None:
         """Return the commands for a statement, unless it needs none, or an application's trigger would inherit them."""

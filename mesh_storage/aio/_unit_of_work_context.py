@@ -6,7 +6,10 @@ from functools import partial
 from types import TracebackType
 from typing import NoReturn, Self
 
-from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS
+from sqlalchemy.exc import PendingRollbackError
+
+from mesh_storage._adapters.sqlalchemy.object_state import is_edited
+from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, failed_before
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import Retry
 from mesh_storage._util.callers import EDITING, OPEN_UNIT, find_call_site, is_first_report
@@ -171,9 +174,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
 
     def _has_changes(self) -> bool:
         session = self.transaction.session
-        is_pending = session is not None and bool(
-            session.new or session.deleted or any(map(session.is_modified, session.dirty))
-        )
+        is_pending = session is not None and bool(session.new or session.deleted or any(map(is_edited, session.dirty)))
         return is_pending or self.transaction.connection.has_written
 
     async def _leave_uncommitted(self, error: BaseException | None) -> None:
@@ -190,6 +191,9 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                 )
         elif isinstance(error, DRIVER_ERRORS):  # These errors come from the caller's use of the session.
             raise await transaction.record_failure(error) from error
+        # The caller has caught the error of a flush, and has used the session again.
+        elif isinstance(error, PendingRollbackError) and transaction.failure is not None:
+            raise failed_before(transaction.failure) from transaction.failure
         # The block was interrupted by task cancellation or KeyboardInterrupt.
         elif error is not None and not isinstance(error, Exception):
             await shorten_cleanup(transaction)

@@ -1,19 +1,18 @@
-"""The `Node.labels` attribute, which stores its value in the mapped attribute `Node.mesh_labels`.
+"""The hybrid `Node.labels`, which stores its value in the mapped attribute `Node.mesh_labels`.
 
-`labels` itself is not mapped, so an application can use that name for its own column, relationship or backref.
+`labels` itself is not mapped, so a subclass can use that name for its own column or relationship.
 SQLAlchemy's `MutableDict` is not used, because its load listener would take every read of a node off the fast path.
 """
 
-from collections.abc import Callable
-from functools import cache
+from annotationlib import Format, get_annotations
+from collections.abc import Callable, MutableMapping
 from inspect import getattr_static
 from typing import Any, cast
 
-from sqlalchemy import event
-from sqlalchemy.orm import InstrumentedAttribute
 from sqlalchemy.orm.attributes import instance_state
 
-from mesh_storage._adapters.sqlalchemy import STATE, RenamedAttribute, get_annotations
+from mesh_storage._adapters.sqlalchemy import STATE, ColumnHybrid
+from mesh_storage.errors import ConfigurationError
 from mesh_storage.models.inspection import LABELS, is_labels
 
 MAX_LABELS = 64
@@ -37,7 +36,8 @@ def _track(change: Callable[..., Any]) -> Any:
         if attributes.get(LABELS) is labels:
             attributes[LABELS] = before
             setattr(labels.node, LABELS, labels)
-        elif attributes.get(LABELS) is None and labels and not before:
+        # The labels were unset, or a query has replaced them with equal ones since the caller took this dict.
+        elif labels != before and (attributes.get(LABELS) or {}) == before:
             setattr(labels.node, LABELS, labels)
         return result
 
@@ -62,48 +62,50 @@ class TrackedLabels(dict[str, str]):
         return dict, (dict(self),)
 
 
-class _LabelsExpression(RenamedAttribute):
-    __slots__ = ()
-    inherit_cache = True
-    result_name = "labels"
+def _get_labels(node: Any) -> Any:
+    attributes = node.__dict__
+    value: Any = getattr(node, LABELS) if STATE in attributes else attributes.get(LABELS)
+    if value is not None and (getattr(value, "node", None) is node or not isinstance(value, dict)):
+        return value
+    labels = TrackedLabels(cast("Any", value) or ())
+    labels.node = node
+    if value is not None:  # Reading unset labels must not set them, or `put` would clear the stored labels.
+        attributes[LABELS] = labels
+    return labels
 
 
-_rename = cache(_LabelsExpression.of)
+def _set_labels(node: Any, labels: object) -> None:
+    setattr(node, LABELS, {} if labels is None and instance_state(node).has_identity else labels)
 
 
-class LabelsAttribute:
-    """The descriptor behind `Node.labels`."""
+def _get_column(model: Any) -> Any:
+    return getattr(model, LABELS)
 
-    def __init__(self, model: type) -> None:
-        self._model: Any = model
-        event.listen(model, "after_mapper_constructed", self._prefer_mixin, propagate=True)
 
-    def _prefer_mixin(self, _mapper: object, subclass: type) -> None:
-        """Keep the unmapped `labels` of a mixin visible, even if the mixin follows `Node` in the list of bases."""
-        for base in subclass.__mro__:
-            if base is not self._model and "labels" in vars(base) and has_library_labels(subclass):
-                type.__setattr__(subclass, "labels", vars(base)["labels"])
+def _rename_in_row(cls: Any, mapping: MutableMapping[str, Any], value: object) -> None:  # noqa: ARG001
+    mapping[LABELS] = value
 
-    def __get__(self, node: object, owner: type) -> Any:
-        if node is None:
-            # SQLAlchemy would not map a mixin's column or a bare annotation if this descriptor appeared to override it.
-            if any(_declares_labels(base) for base in owner.__mro__ if base not in self._model.__mro__):
-                return cast("Any", super(self._model, owner)).labels
-            mapped = getattr(owner, LABELS)
-            return _rename(cast("Any", mapped)) if isinstance(mapped, InstrumentedAttribute) else mapped
-        attributes = vars(node)
-        value: Any = getattr(node, LABELS) if STATE in attributes else attributes.get(LABELS)
-        if value is not None and (getattr(value, "node", None) is node or not isinstance(value, dict)):
-            return value
-        stored = cast("Any", value)
-        labels = TrackedLabels(stored or ())
-        labels.node = node
-        if value is not None:  # Reading unset labels must not set them, or `put` would clear the stored labels.
-            attributes[LABELS] = labels
-        return labels
 
-    def __set__(self, node: object, labels: object) -> None:
-        setattr(node, LABELS, {} if labels is None and instance_state(node).has_identity else labels)
+_get_labels.__name__ = "labels"  # A hybrid takes its name, and that of its result column, from its getter.
+LABELS_HYBRID: Any = ColumnHybrid(_get_labels, _set_labels, expr=_get_column, bulk_dml_setter=_rename_in_row)
+
+
+def check_not_hidden(model: type, base: type) -> None:
+    """Refuse a subclass of `base` whose mixin declares its own `labels`, which SQLAlchemy would silently leave out."""
+    for mixin in model.__mro__[1:]:
+        annotation = str(get_annotations(mixin, format=Format.STRING).get("labels"))
+        is_declared = "labels" in vars(mixin) or "Mapped" in annotation
+        if is_declared and not issubclass(base, mixin) and has_library_labels(model):
+            raise ConfigurationError(
+                f"{base.__name__}.labels would hide {mixin.__name__}.labels in {model.__name__}; declare labels in the "
+                f"body of {model.__name__}, or give it a value in the mixin and list the mixin before {base.__name__}"
+            )
+
+
+def check_validators(model: Any) -> None:
+    """Refuse `@validates("labels")`, which SQLAlchemy would never call, because the hybrid is not mapped."""
+    if "labels" in model.__mapper__.validators and has_library_labels(model):
+        raise ConfigurationError(f'{model.__name__} has a validator of labels; declare it with @validates("{LABELS}")')
 
 
 def copy_assigned_labels(entity: object) -> None:
@@ -116,10 +118,6 @@ def copy_assigned_labels(entity: object) -> None:
         attributes[LABELS] = dict(labels)
 
 
-def _declares_labels(base: type) -> bool:
-    return "labels" in vars(base) or "labels" in get_annotations(base)
-
-
 def has_library_labels(model: type) -> bool:
     """Return whether a class is a node class whose `labels` attribute the application has not replaced."""
-    return isinstance(getattr_static(model, "labels", None), LabelsAttribute)
+    return getattr_static(model, "labels", None) is LABELS_HYBRID

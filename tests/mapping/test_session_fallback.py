@@ -567,7 +567,7 @@ def test_listener_that_always_adds_objects_raises_instead_of_looping(uow, maker)
     uow.repository(Audit).add(Audit(text="first"))
     with pytest.raises(MeshStorageError) as error:
         uow.commit()
-    assert "listeners still changed objects" in str(error.value.__cause__)
+    assert "a listener keeps changing objects" in str(error.value.__cause__)
 
 
 def test_add_keeps_foreign_key_when_relationship_is_none(uow, maker):

@@ -1,4 +1,4 @@
-"""A session's bulk writes store a node's labels or reject them, but never drop them."""
+"""A session's bulk writes store a node's labels under either of their names."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import bindparam, insert, inspect, select, update
 from sqlalchemy.orm import Session
 
-from mesh_storage import InvalidInputError, Node
+from mesh_storage import Node
 from mesh_storage.aio import AsyncMeshStorage
 from tests.schema.alembic_environment import engine_of
 
@@ -24,12 +24,12 @@ def save_changed(session, node):
     session.bulk_save_objects([node])
 
 
-REJECTED = {
+ROWS = {
     "insert": lambda session, _: session.execute(insert(Node), [PLAIN | {"name": "first"}, ROW]),
     "insert one": lambda session, _: session.execute(insert(Node), ROW),
     "returning": lambda session, _: session.scalars(insert(Node).returning(Node), (ROW,)),
     "from_statement": lambda session, _: session.execute(
-        select(Node).from_statement(insert(Node).returning(Node)), [ROW]
+        select(Node).from_statement(insert(Node).returning(Node)), [ROW | {"node_name": "new"}]
     ),
     "update": lambda session, node: session.execute(update(Node), [changed(node)]),
     "update where": lambda session, node: session.execute(update(Node).filter_by(id=node.id), {"labels": LABELS}),
@@ -55,11 +55,18 @@ def node(storage):
     return storage.nodes.add(Node(name="old", ip_address="10.0.0.1"))
 
 
-@pytest.mark.parametrize("form", REJECTED)
-def test_bulk_rows_with_labels_are_rejected_before_any_write(storage, node, form):
-    with storage.begin() as uow, pytest.raises(InvalidInputError, match="mesh_labels"):
-        REJECTED[form](uow.session, node)
-    assert storage.nodes.count() == 1
+@pytest.mark.parametrize("form", ROWS)
+def test_bulk_rows_store_their_labels(storage, node, form):
+    with storage.begin() as uow:
+        ROWS[form](uow.session, node)
+    assert storage.nodes.count(selector=LABELS) == 1
+
+
+def test_bulk_update_shows_the_labels_in_a_held_node(storage, node):
+    with storage.begin() as uow:
+        held = uow.nodes.get(node.id)
+        uow.session.execute(update(Node), [changed(node)])
+        assert held.labels == LABELS
 
 
 @pytest.mark.parametrize("form", STORED)
@@ -69,17 +76,17 @@ def test_other_bulk_writes_store_labels(storage, node, form):
     assert storage.nodes.count(selector=LABELS) == 1
 
 
-@pytest.mark.parametrize(("key", "expected"), [("labels", {}), ("mesh_labels", LABELS)])
-def test_bulk_rows_of_a_plain_session_need_the_column_name(storage, mesh_storage_url, key, expected):
+@pytest.mark.parametrize("form", sorted(ROWS.keys() - {"update where", "from_statement"}))
+def test_bulk_rows_of_a_plain_session_store_their_labels(storage, mesh_storage_url, node, form):
     with Session(engine_of(mesh_storage_url)) as session, session.begin():
-        session.execute(insert(Node), [PLAIN | {key: LABELS}])
-    assert storage.nodes.first().labels == expected
+        ROWS[form](session, node)
+    assert storage.nodes.count(selector=LABELS) == 1
 
 
-def test_async_session_rejects_bulk_rows_with_labels(mesh_storage_url):
+def test_async_session_stores_the_labels_of_bulk_rows(mesh_storage_url):
     async def write():
         async with AsyncMeshStorage.open(mesh_storage_url) as storage, storage.begin() as uow:
             await uow.session.execute(insert(Node), [ROW])
+            return await uow.nodes.count(selector=LABELS)
 
-    with pytest.raises(InvalidInputError, match="mesh_labels"):
-        asyncio.run(write())
+    assert asyncio.run(write()) == 1

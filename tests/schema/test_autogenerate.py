@@ -8,11 +8,14 @@ from pathlib import Path
 import pytest
 import sqlalchemy
 from alembic import command
+from alembic.autogenerate import compare_metadata
 from alembic.config import Config
+from alembic.migration import MigrationContext
 
 from mesh_storage import MeshStorage, SchemaMismatchError, schema
 from mesh_storage.models import Base, table_names
 from tests.schema import legacy
+from tests.schema.alembic_environment import engine_of
 from tests.support.processes import python
 from tests.support.schema_helpers import execute, rows
 
@@ -215,3 +218,18 @@ def test_autogenerate_compares_only_the_additions_of_a_subclass_with_any_base(me
         "remove_fk nodes_site_id_fkey",
         "remove_index by_site",
     ]
+
+
+@pytest.mark.parametrize("in_column", [False, True])
+def test_plugin_for_check_constraints_finds_a_new_one(mesh_storage_url: str, in_column: bool) -> None:
+    check = sqlalchemy.CheckConstraint("mtu > 0", name="positive_mtu")
+    declared = sqlalchemy.MetaData()
+    if in_column:
+        sqlalchemy.Table("links", declared, sqlalchemy.Column("mtu", sqlalchemy.Integer, check))
+    else:
+        sqlalchemy.Table("links", declared, sqlalchemy.Column("mtu", sqlalchemy.Integer), check)
+    options = {"autogenerate_plugins": ["alembic.autogenerate.*", "alembic.ext.checkconstraint_byname"]}
+    with engine_of(mesh_storage_url).connect() as connection:
+        connection.exec_driver_sql("CREATE TABLE links (mtu integer)")
+        changes = compare_metadata(MigrationContext.configure(connection, opts=options), declared)
+    assert [(kind, item.name) for kind, item in changes] == [("add_constraint", "positive_mtu")]

@@ -4,7 +4,7 @@ The programs have a second writer between commits, filtered loads, shared JSON v
 runs in a unit of work first, and a Session with `expire_on_commit=True` then repeats its steps, with `merge` for `put`
 and `update`. These are the intended differences, which `BySession` makes up for:
 
-1. An in-place JSON change needs no `flag_modified`, and a flush copies an assigned value.
+1. An in-place JSON change needs no `flag_modified`, and a write or a commit copies an assigned value.
 2. A held collection does not show the children that another writer has added, until a query returns its parent.
 3. A collection keeps the filter of its last `load=`. A Session forgets `and_` when the collection expires.
 4. Reading an object whose row is gone does not raise.
@@ -133,6 +133,7 @@ class Program:
         self.loaders = {}
         self.arguments = {}
         self.document = {"log": []}
+        self.assigned_documents = []
         """A JSON value that the caller keeps, assigns and edits."""
         self.unseen = defaultdict(set)
         """The disks that the other writer has given to each host since a query last returned it."""
@@ -189,6 +190,13 @@ class Program:
         self.flush()
         if entity:
             self.note_shared(entity)
+        if not owner:  # A stored object keeps this value until the commit, so the caller continues with a copy.
+            self.assigned_documents.append(document)
+            self.document = deepcopy(document)
+
+    def reuse_assigned_documents(self):
+        while self.assigned_documents:
+            append_to_log(self.assigned_documents.pop(), "reused")
 
     def do_edit_document(self, number):
         append_to_log(self.document, number)
@@ -247,6 +255,7 @@ class Program:
 
     def do_commit(self):
         self.unit.commit()
+        self.reuse_assigned_documents()
         self.committed = dump(self.connection)
         self.history.append(("commit", self.committed))
 

@@ -30,6 +30,12 @@ def list_changes(session: Session) -> tuple[list[Any], list[Any], list[Any]]:
     return [*session._new.values()], dirty, [*deleted.values()]
 
 
+def list_written(session: Session) -> list[_State]:
+    """Return the objects that the flushes of the current transaction have inserted or updated."""
+    transaction = session._autobegin_t()
+    return [*transaction._new, *transaction._dirty]
+
+
 def list_incoming(mapper: Mapper[Any]) -> list[RelationshipProperty[Any]]:
     """Return the many-to-one relationships of any model that a flush follows when it writes this one."""
     processors: list[Any] = mapper._dependency_processors

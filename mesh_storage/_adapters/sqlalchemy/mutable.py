@@ -19,6 +19,12 @@ def get_owners(value: Any) -> MutableMapping[InstanceState[Any], str]:
     return owners
 
 
+def wrap_values(state: InstanceState[Any]) -> None:
+    """Make the values that were put into an object's `__dict__` report their changes, as `merge(load=False)` does."""
+    manager: Any = state.manager
+    manager.dispatch._sa_event_merge_wo_load(state, None)
+
+
 def share_value(source: InstanceState[Any], target: InstanceState[Any], name: str) -> None:
     """Give `target` the value of an attribute of `source`, without an event or a history."""
     value = source.dict[name]

@@ -36,6 +36,16 @@ def is_query(relationship: RelationshipProperty[Any]) -> bool:
     return relationship.lazy in ("dynamic", "write_only")
 
 
+def list_edited(state: _State) -> list[str]:
+    """Return the attributes that have a net change, without loading any."""
+    return [name for name in state.committed_state if get_history(state.obj(), name, _WITHOUT_LOADING).has_changes()]
+
+
+def is_edited(entity: object) -> bool:
+    """Like `Session.is_modified`, which fails for a subclass with concrete table inheritance."""
+    return bool(list_edited(instance_state(entity)))
+
+
 def mark_stored(state: _State, key: Any) -> None:
     """Make an object outside a session stand for the row with this identity key, which has all its values."""
     state.key = key
@@ -51,6 +61,18 @@ def set_changes(state: _State, key: Any, stored: Mapping[str, Any], originals: M
     state.committed_state.update(originals)
     state.expired_attributes.difference_update(stored)
     state.modified = bool(state.committed_state)
+
+
+def fire_set(state: _State, name: str, value: Any) -> None:
+    """Call the validators and `set` listeners of a column, without assigning the value."""
+    implementation: Any = state.manager[name].impl
+    former = state.dict.get(name, LoaderCallableStatus.NO_VALUE)
+    implementation.fire_replace_event(state, state.dict, value, former, None)
+
+
+def is_copy(state: _State) -> bool:
+    """Return whether a stored object is a deep copy or was unpickled. Only that and a query set its identity token."""
+    return "identity_token" in vars(state) and "runid" not in vars(state)
 
 
 def undelete(state: _State) -> None:
@@ -211,6 +233,11 @@ class RelationshipChange:
     def is_cleared(self) -> bool:
         """Whether None was assigned, even if the former object is unknown."""
         return self.is_loaded and self._value is None and self._name in self.state.committed_state
+
+    @property
+    def has_none(self) -> bool:
+        """Whether None was put into a collection, which the other attributes leave out."""
+        return bool(self.relationship.uselist) and len(self._history.added) > len(self.added)
 
     @property
     def current(self) -> list[State]:

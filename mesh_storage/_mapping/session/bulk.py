@@ -1,7 +1,7 @@
 """Execute deletes and bulk updates through a Session, and check the bulk writes of the application."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy.orm import MANYTOONE, ORMExecuteState, Session
@@ -130,25 +130,26 @@ def delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) 
                 attributes[name] = value
 
 
-def check_bulk_statement(executed: ORMExecuteState) -> None:
-    """Reject the mistakes in a bulk write that SQLAlchemy would ignore, or would not explain."""
-    rows = executed.parameters
-    if rows and (executed.is_insert or executed.is_update) and executed.bind_mapper is not None:
-        check_bulk_labels(executed.bind_mapper, [rows] if isinstance(rows, Mapping) else rows, executed.statement)
-    _check_versions(executed)
+def rename_labels(executed: ORMExecuteState) -> None:
+    """Give `Node.labels` its mapped name in the parameters of a write.
 
-
-def check_bulk_labels(entity: Any, rows: Iterable[Mapping[str, Any]], statement: Any = None) -> None:
-    """Reject `labels` in the rows of a session's bulk write, because SQLAlchemy ignores keys that are not mapped."""
-    model = sa.inspect(entity).class_
-    if not has_library_labels(model) or not any("labels" in row for row in rows):
+    SQLAlchemy skips a hybrid's `bulk_dml` for an UPDATE with criteria, and when it updates the session's objects.
+    """
+    mapper = executed.bind_mapper
+    if mapper is None or not has_library_labels(mapper.class_):
         return
-    if not any(isinstance(part, sa.BindParameter) and part.key == "labels" for part in visitors.iterate(statement)):
-        field = f"{model.__name__}.labels"
-        raise InvalidInputError(f"{field} is named {LABELS} in the rows of a bulk write; rename the key", field=field)
+    parts = visitors.iterate(cast("Any", executed.statement))
+    if any(isinstance(part, sa.BindParameter) and part.key == "labels" for part in parts):
+        return
+
+    def rename(row: Mapping[str, Any]) -> dict[str, Any]:
+        return {LABELS if name == "labels" else name: value for name, value in row.items()}
+
+    rows = executed.parameters or []
+    executed.parameters = rename(rows) if isinstance(rows, Mapping) else [rename(row) for row in rows]
 
 
-def _check_versions(executed: ORMExecuteState) -> None:
+def check_bulk_versions(executed: ORMExecuteState) -> None:
     """Raise a clear error if a bulk UPDATE by primary key omits the row versions. SQLAlchemy would raise `KeyError`."""
     mapper = executed.bind_mapper
     statement = executed.statement

@@ -2,21 +2,29 @@
 
 Suppose that a block loads `host.disks` and commits, and another transaction then moves one of the disks. Deleting the
 host must spare that disk, and must reach the disks that have been added since.
+
+Nothing is flushed first, because the caller may be halfway through moving a child. The queries therefore miss the
+pending changes, which this module applies to their results.
 """
 
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from sqlalchemy import TextClause
-from sqlalchemy.orm import MANYTOONE, InstanceState, RelationshipProperty, Session
+from sqlalchemy import ColumnClause, TextClause
+from sqlalchemy.orm import MANYTOONE, ONETOMANY, InstanceState, RelationshipProperty, Session
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.sql import visitors
 
-from mesh_storage._adapters.sqlalchemy import events_of, originals_of
+from mesh_storage._adapters.sqlalchemy import events_of, originals_of, parents_of
+from mesh_storage._adapters.sqlalchemy.flush import get_modified, get_new
+from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, retire
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import (
     Loaded,
+    find_links,
     is_contradicted,
-    list_joined,
+    is_joined,
     list_loadable,
     list_loaded,
     list_members,
@@ -39,6 +47,7 @@ def reload_cascades(session: Session, outdated: OutdatedObjects, roots: set[_Sta
         }
         outdated.refresh_columns({state for state in stale & outdated.columns if _deletes_parent(state)})
         _reload_level(session, outdated, [(state, link) for state in stale for link in _list_affected_links(state)])
+        _update_changed_collections(session, outdated, stale)
         outdated.mark_relationships_current(stale)
         level = list_members(pair for pair in list_loaded(level) if pair[1].cascade.delete) - seen
         seen |= level
@@ -58,8 +67,7 @@ def _reload_level(session: Session, outdated: OutdatedObjects, affected: list[Lo
     filters = find_filters(affected)
     for (state, link), load_filter in [*filters.items()]:
         is_loaded = link.key in state.dict
-        # With `passive_deletes`, the foreign key's action follows the current rows.
-        is_left_to_session = link.passive_deletes or not _can_load_together(state, link)
+        is_left_to_session = _is_left_to_session(state, link)
         if is_left_to_session and is_loaded:
             session.expire(state.obj(), [link.key])
         if is_left_to_session or (load_filter is WHOLE and not is_loaded):
@@ -77,9 +85,89 @@ def _reload_level(session: Session, outdated: OutdatedObjects, affected: list[Lo
         if pair in filters and is_contradicted(pair[0].dict, pair[1])
     ]
     outdated.refresh_columns(list_members(filters) & outdated.columns | list_members(doubtful))
-    for state, link in doubtful:  # The database does not know of a move that is still pending.
-        if link.uselist:
-            set_committed_value(state.obj(), link.key, list_joined(state.dict, link))
+    stored = {(state, link): list_related(state.dict, link) for state, link in filters if link.key in state.dict}
+    for (state, link), members in _apply_moves(session, stored).items():
+        if members != [instance_state(entity) for entity in stored[state, link]]:
+            entities = [member.obj() for member in members]
+            set_committed_value(state.obj(), link.key, entities if link.uselist else next(iter(entities), None))
+
+
+def _update_changed_collections(session: Session, outdated: OutdatedObjects, states: set[_State]) -> None:
+    """Apply the pending changes of collections to their current members, instead of to those that were loaded."""
+    changes = {
+        (state, change.relationship): change
+        for state in states
+        for change in RelationshipChange.find_all(state)
+        if change.relationship.uselist and change.is_loaded and not _is_left_to_session(state, change.relationship)
+    }
+    stored = outdated.read_stored_members(dict.fromkeys(changes, WHOLE))
+    found = {instance_state(entity) for entities in stored.values() for entity in entities}
+    outdated.refresh_columns(found & outdated.columns)
+    if events_of(session).do_orm_execute:  # A filter may hide former members, such as soft-deleted ones.
+        for pair, entities in stored.items():
+            entities.extend(member.obj() for member in changes[pair].unchanged)
+    for (state, link), members in _apply_moves(session, stored).items():
+        change = changes[state, link]
+        changed = {*change.added, *change.deleted}
+        kept = [member for member in members if member not in changed]
+        if {*kept} != {*change.unchanged}:
+            retire(state.dict[link.key])
+            change.replace([*kept, *change.deleted], [*kept, *change.added], is_loaded=True)
+
+
+def _apply_moves(session: Session, stored: Mapping[Loaded, list[Any]]) -> dict[Loaded, list[_State]]:
+    """Return the members that relationships have once the pending moves are flushed."""
+    members = {pair: [instance_state(entity) for entity in entities] for pair, entities in stored.items()}
+    for link in {link for _, link in stored if link.direction is ONETOMANY}:
+        parents = [parent for parent, own_link in stored if own_link is link]
+        for parent, child in _find_arrivals(session, link, parents):
+            if not child.pending or not link.cascade.delete:
+                members[parent, link].append(child)
+            elif not _is_leaving(child, parent, link):  # The cascade would skip a child that has no row yet.
+                session.expunge(child.obj())
+        for parent in parents:
+            members[parent, link] = [child for child in members[parent, link] if not _is_leaving(child, parent, link)]
+    return {pair: [*dict.fromkeys(states)] for pair, states in members.items()}
+
+
+def _find_arrivals(
+    session: Session, link: RelationshipProperty[Any], parents: list[_State]
+) -> Iterator[tuple[_State, _State]]:
+    """Yield each of these parents with the children that have been assigned its key."""
+    links = find_links(link)
+    columns: set[object] = {part for part in visitors.iterate(link.primaryjoin) if isinstance(part, ColumnClause)}
+    if not links or len(columns) != 2 * len(links):  # A further condition of the join could exclude the child.
+        return
+    _, own_name, name = links[0]
+    groups = defaultdict[str, list[_State]](list)
+    for parent in parents:
+        if parent.dict.get(own_name) is not None:
+            groups[str(parent.dict[own_name])].append(parent)  # A UUID may have been assigned as a string.
+    for child in [*get_modified(session), *get_new(session)]:
+        for parent in groups.get(str(child.dict.get(name)), ()):
+            is_moved = any(name in originals_of(child) for _, _, name in links) and child.mapper.isa(link.mapper)
+            is_known = all(own_name in parent.dict and name in child.dict for _, own_name, name in links)
+            if is_moved and is_known and is_joined(parent.dict, child.dict, links):
+                yield parent, child
+
+
+def _is_leaving(child: _State, parent: _State, link: RelationshipProperty[Any]) -> bool:
+    """Return whether a pending change gives a child another parent, by its foreign key or by any relationship."""
+    links = find_links(link)
+    new_parent = parents_of(child).get(id(link))
+    if new_parent and new_parent is not parent and link.key in originals_of(new_parent):
+        return True
+    foreign_keys = {column for column, _, _ in links}
+    for change in RelationshipChange.find_all(child):
+        backref = change.relationship
+        if backref.direction is MANYTOONE and not foreign_keys.isdisjoint(backref.local_columns):
+            return change.current != [parent]
+    return not is_joined(parent.dict, child.dict, links)
+
+
+def _is_left_to_session(state: _State, link: RelationshipProperty[Any]) -> bool:
+    # With `passive_deletes`, the foreign key's action follows the current rows.
+    return bool(link.passive_deletes) or not _can_load_together(state, link)
 
 
 def _can_load_together(state: _State, link: RelationshipProperty[Any]) -> bool:

@@ -20,12 +20,13 @@ from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange
 from mesh_storage._mapping import mutation_tracking
 from mesh_storage._mapping.column_codecs import is_sql, stored_type
 from mesh_storage._mapping.model_info import ModelInfo, model_of
-from mesh_storage._mapping.related_objects import find_links, find_orphans, is_joined, list_cascade
+from mesh_storage._mapping.related_objects import Loaded, find_links, find_orphans, is_joined, list_cascade
 from mesh_storage._mapping.session import writing
 from mesh_storage._mapping.session.cascades import reload_cascades
+from mesh_storage._mapping.session.load_filters import find_filters
 from mesh_storage._mapping.session.matching import lock_stored
 from mesh_storage._mapping.session.outdated import OutdatedObjects
-from mesh_storage._mapping.write_values import preparer_of
+from mesh_storage._mapping.write_values import find_differences, preparer_of
 from mesh_storage.errors import ConflictError
 from mesh_storage.models.inspection import public_name
 
@@ -56,10 +57,9 @@ def check_flush(session: Session, outdated: OutdatedObjects, changed: list[Any],
     deletions = [*map(instance_state, deleted)]
     read_values = {state: list_read_values(state, outdated) for state in dirty if state in outdated.unverified}
     parent_keys = {state: _list_parent_keys(state, outdated) for state in deletions if state in outdated.unverified}
-    changes = _list_child_changes(outdated.relationships.intersection(dirty))
+    changes = _list_child_changes(outdated.relationships.intersection([*dirty, *deletions]))
     removed_children = [(change, child) for change in changes for child in change.deleted if child.persistent]
-    # A deletion may also cascade along a collection with a pending change. `reload_cascades` has to leave that one as
-    # it is, so its children are compared instead.
+    # A deletion may also cascade along a collection with a pending change, which `reload_cascades` cannot always load.
     doomed = list_cascade({*deletions, *find_orphans(changed)})
     cascading = _list_child_changes(outdated.relationships & doomed)
     cascaded_children = [(change, child) for change in cascading for child in change.unchanged]
@@ -77,6 +77,8 @@ def check_flush(session: Session, outdated: OutdatedObjects, changed: list[Any],
         if rows[child] is not None and not _has_parent(rows[child], change):
             raise _explain_conflict(change.state, change.relationship.key)
     _check_single_children(session, _list_child_changes(outdated.relationships.intersection(dirty)))
+    if outdated.removed:
+        _check_replaced_collections(outdated, dirty)
     _check_columns(session, rows, parent_keys, read_values)
 
     # There is no conflict, and the locks keep it that way until the transaction ends.
@@ -152,7 +154,8 @@ def list_read_values(state: _State, outdated: OutdatedObjects) -> dict[str, Any]
     # because the application's own SQL may forget to increase it.
     if columns.version in columns.ours:
         return {}
-    names = {name for name in columns.writable & originals_of(state).keys() if _may_depend_on_read(state, name)}
+    # An equal value counts too, because `max(account.limit, 50)` and `account.balance + 0` depend on the read.
+    names = columns.writable & originals_of(state).keys()
     # After `disk.host = other`, the flush has yet to assign the foreign key, but that column counts as changed too.
     for change in RelationshipChange.find_all(state):
         if change.relationship.direction is MANYTOONE and (change.added or change.deleted or not change.current):
@@ -162,17 +165,6 @@ def list_read_values(state: _State, outdated: OutdatedObjects) -> dict[str, Any]
     names -= {name for name, value in state.dict.items() if is_sql(value.__class__)}
     values = {name: _find_read_value(state, name, outdated) for name in names}
     return {name: value for name, value in values.items() if value is not NO_VALUE}
-
-
-def _may_depend_on_read(state: _State, name: str) -> bool:
-    """Return False if the caller has assigned a separate value that merely equals the one that was read."""
-    if state.attrs[name].history.has_changes():
-        return True
-    if any(name == part.key for composite in state.mapper.composites for part in composite.props):
-        return True  # A change of one part assigns all of them.
-    # `name = form.get("name", node.name)` assigns the object that was read. For None or 0, so does a literal.
-    value = state.dict.get(name)
-    return value is originals_of(state)[name] and mutation_tracking.copy_value(value) is not value
 
 
 def check_row(session: Session, state: _State, expected: Mapping[str, Any], row: Mapping[str, Any] | None) -> None:
@@ -211,10 +203,10 @@ def _flag_added_children(outdated: OutdatedObjects, changes: list[RelationshipCh
 
 
 def _check_single_children(session: Session, changes: list[RelationshipChange]) -> None:
-    """Raise `ConflictError` if a parent that gets its first one-to-one child has got another one since the read."""
+    """Raise `ConflictError` if a parent whose one-to-one child is assigned has got an unknown one since the read."""
     groups = defaultdict[tuple[Any, RelationshipProperty[Any]], list[_State]](list)
     for change in changes:
-        if change.added and not change.deleted and not change.relationship.uselist:
+        if (change.added or change.is_cleared) and not change.deleted and not change.relationship.uselist:
             groups[change.state.class_, change.relationship].append(change.state)
     for (class_, link), parents in groups.items():
         model = model_of(class_)
@@ -226,21 +218,40 @@ def _check_single_children(session: Session, changes: list[RelationshipChange]) 
                 raise _explain_conflict(parent, link.key)
 
 
+def _check_replaced_collections(outdated: OutdatedObjects, dirty: list[_State]) -> None:
+    """Raise `ConflictError` if a collection was assigned or emptied, and would end up with other members."""
+    replaced: dict[Loaded, RelationshipChange] = {}
+    for change in (change for state in dirty for change in RelationshipChange.find_all(state)):
+        removed = outdated.removed.get((change.state, change.relationship))
+        if removed is not None and change.is_loaded and all(id(member.obj()) in removed for member in change.original):
+            replaced[change.state, change.relationship] = change
+    for pair, members in outdated.read_stored_members(find_filters(replaced)).items():
+        change = replaced[pair]
+        stored = _list_keys(instance_state(member) for member in members)
+        if not _list_keys(change.unchanged) <= stored <= _list_keys([*change.original, *change.added]):
+            raise _explain_conflict(change.state, change.relationship.key)
+        del outdated.removed[pair]
+
+
+def _list_keys(states: Iterable[_State]) -> set[Any]:
+    return {writing.get_key(state) for state in states if state.persistent}
+
+
 def _find_read_value(state: _State, name: str, outdated: OutdatedObjects) -> Any:
     """Return the value that a column was read with, its fingerprint, or `NO_VALUE` if neither is known."""
-    document = mutation_tracking.get_documents(state).get(name)
-    if document is not None:
-        value, stored = document
-        if mutation_tracking.fingerprint_unchecked(value) == stored:
-            return value
-        return _Fingerprint(stored)
     original = originals_of(state).get(name, state.dict.get(name, NO_VALUE))
     if original is NO_VALUE:
         original = outdated.flagged.get((state, name), NO_VALUE)
     value, form = outdated.opaque.get((state, name), (None, None))
     if form is not None and value is original:
         return _Fingerprint(form)
-    return original
+    document = mutation_tracking.get_documents(state).get(name)
+    if document is None:
+        return original
+    value, stored, _ = document
+    if mutation_tracking.fingerprint_unchecked(value) == stored:
+        return value
+    return _Fingerprint(stored)
 
 
 def _is_unchanged(session: Session, model: ModelInfo[Any], row: Mapping[str, Any], name: str, read: Any) -> bool:
@@ -252,7 +263,7 @@ def _is_unchanged(session: Session, model: ModelInfo[Any], row: Mapping[str, Any
         read = mutation_tracking.restore_value(read.form)
         if read is NO_VALUE:
             return False
-    if not writing.find_differences(model, {name: read}, row):
+    if not find_differences(model, {name: read}, row):
         return True
     if mutation_tracking.binds_same(read, row[name], column.type):
         return True

@@ -47,8 +47,8 @@ class _Group:
     def __init__(self, recorded: list[Documents | None]) -> None:
         self.recorded = recorded
         documents = [document for of_object in recorded if of_object for document in of_object.values()]
-        self._values = [value for value, _ in documents]
-        self._fingerprints = [fingerprint for _, fingerprint in documents]
+        self._values = [value for value, _, _ in documents]
+        self._fingerprints = [fingerprint for _, fingerprint, _ in documents]
         self._is_scanned = False
         self._unchanged = b""
         """The serialized values when they were last found unchanged."""

@@ -8,16 +8,16 @@ The object is also *unverified*. If the caller sets `host.name += "x"` before th
 name with the row (see `conflicts.py`). A refresh leaves the edited name alone, so it does not replace that comparison.
 """
 
-from collections.abc import Collection, Generator, Hashable, Iterable, Mapping
+from collections.abc import Collection, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from functools import cache, partial
 from itertools import product
 from typing import Any
 from weakref import WeakSet
 
-from sqlalchemy import TypeDecorator
-from sqlalchemy.orm import MANYTOONE, NO_VALUE, ONETOMANY, InstanceState, Mapper, Session
+from sqlalchemy.orm import MANYTOONE, NO_VALUE, ONETOMANY, InstanceState, Mapper, RelationshipProperty, Session
 from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.types import TypeDecorator, UserDefinedType
 
 from mesh_storage._adapters.sqlalchemy import (
     group_by_mapper,
@@ -28,9 +28,18 @@ from mesh_storage._adapters.sqlalchemy import (
     originals_of,
     parents_of,
 )
+from mesh_storage._adapters.sqlalchemy.mutable import get_owners
 from mesh_storage._mapping import mutation_tracking
 from mesh_storage._mapping.model_info import model_of
-from mesh_storage._mapping.related_objects import Loaded, has_other_parent, list_all_loaded, list_loaded, list_members
+from mesh_storage._mapping.related_objects import (
+    Loaded,
+    has_other_parent,
+    list_all_loaded,
+    list_loadable,
+    list_loaded,
+    list_members,
+    list_related,
+)
 from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
 from mesh_storage._mapping.session.refreshing import list_unchanged_columns, load_columns
 from mesh_storage._mapping.session.relationship_reloads import reload_relationships
@@ -67,6 +76,8 @@ class OutdatedObjects:
         """The values that those objects were read with, where `flag_modified` has erased them from the history."""
         self.opaque: dict[tuple[_State, str], tuple[Any, bytes]] = {}
         """Their mutable values of other types than JSON and arrays, with the fingerprints at the last commit."""
+        self.removed: dict[Loaded, set[int]] = {}
+        """The `id()` of each member that has left an outdated collection, even if it was then put back."""
         self.read_in_savepoint: WeakSet[_State] | None = None
         """While a savepoint is open, the objects that have been read, and that may therefore show its writes."""
 
@@ -96,6 +107,7 @@ class OutdatedObjects:
         self.unverified = dict.fromkeys(states + detached, _NO_NAMES)
         self.flagged = {}
         self.opaque = {}
+        self.removed = {}
         # SQLAlchemy remembers the parent to which a child was last added, and ignores its removal from any other.
         # Another transaction may now move the child.
         for state in list_with_parents(states):
@@ -104,12 +116,16 @@ class OutdatedObjects:
         for mapper, group in group_by_mapper(states, filter(_prepare_checks, mappers)):
             for state, name in product(group, _prepare_checks(mapper)):
                 value = state.dict.get(name)
-                if not isinstance(value, Hashable):
-                    self.opaque[state, name] = value, mutation_tracking.fingerprint(value)
+                if _needs_fingerprint(state, name):
+                    self.opaque[state, name] = (
+                        value,
+                        mutation_tracking.fingerprint_object(value, mapper.columns[name].type),
+                    )
 
     def forget_expired(self) -> None:
         """Leave only the detached objects unverified, because a rollback expires all objects of the session."""
         self.unverified = dict.fromkeys(_list_detached(self.unverified), _NO_NAMES)
+        self.removed = {}
 
     def mark_all_unverified(self) -> None:
         """Make a later write compare the objects that closing the session is about to detach."""
@@ -144,6 +160,12 @@ class OutdatedObjects:
             read = originals_of(state).get(name, state.dict[name])
             if read is not NO_VALUE:
                 self.flagged[state, name] = read
+
+    def remember_removed(self, loaded: Loaded, members: Iterable[Any]) -> None:
+        """Keep what a collection's history does not show, so that a flush can tell whether it was replaced."""
+        state, link = loaded
+        if state in self.relationships and link.key in state.dict:
+            self.removed.setdefault(loaded, set()).update(id(member) for member in members)
 
     def mark_relationships_current(self, states: Iterable[_State]) -> None:
         """Record that the loaded relationships are current. A reload skips one that has a pending change."""
@@ -198,6 +220,19 @@ class OutdatedObjects:
         """Like `refresh_columns`, but an object keeps its version if another transaction had changed its row."""
         with self.keeping_versions(stale):
             self.refresh_columns(states)
+
+    def read_stored_members(self, filters: Mapping[Loaded, LoadFilter]) -> dict[Loaded, list[Any]]:
+        """Return the members that changed collections have in the database, unless a filter hides their parent."""
+        changes = [
+            (state, link.key, state.dict.pop(link.key), originals_of(state).pop(link.key)) for state, link in filters
+        ]
+        try:
+            self.reload_relationships(filters)
+            return {(state, link): list_related(state.dict, link) for state, link in filters if link.key in state.dict}
+        finally:
+            for state, name, collection, original in changes:
+                state.dict[name] = collection
+                originals_of(state)[name] = original
 
     def reload_relationships(self, filters: Mapping[Loaded, LoadFilter]) -> None:
         """Reload these relationships, each with its filter."""
@@ -286,16 +321,50 @@ def _list_other_classes(own: Mapper[Any]) -> list[Mapper[Any]]:
     return [mapper for mapper in mappers if mapper is not own and mapper.polymorphic_on is None and not mapper.concrete]
 
 
+def _needs_fingerprint(state: _State, name: str) -> bool:
+    """Return whether the value of a custom type can be changed in place, and nothing else tells what it was before."""
+    if (document := mutation_tracking.get_documents(state).get(name)) is not None:
+        return mutation_tracking.is_one_way(document[1])
+    value: Any = state.dict.get(name)
+    return value.__class__.__hash__ in (None, object.__hash__) or bool(get_owners(value))
+
+
 @cache
 def _prepare_checks(mapper: Mapper[Any]) -> tuple[str, ...]:
-    """Listen for `flag_modified`, and return the columns whose types may hide a mutable value."""
+    """Listen for the edits that leave no history, and return the columns whose types may hide a mutable value."""
     model = model_of(mapper.class_)
+    manager = mapper.class_manager
     for name in model.columns:
-        listen_safely(mapper.class_manager[name], "modified", partial(_before_flag, name), raw=True)
-    decorated = (name for name, column in model.columns.items() if isinstance(column.type, TypeDecorator))
-    return tuple(name for name in decorated if name not in model.documents)
+        listen_safely(manager[name], "modified", partial(_before_flag, name), raw=True)
+    for link in list_loadable(mapper):
+        if link.uselist and not link.viewonly:
+            listen_safely(manager[link.key], "remove", partial(_before_removal, link), raw=True)
+            listen_safely(manager[link.key], "bulk_replace", partial(_before_replacement, link), raw=True)
+    return tuple(
+        name for name, column in model.columns.items() if isinstance(column.type, (TypeDecorator, UserDefinedType))
+    )
+
+
+def _find_outdated(state: _State) -> OutdatedObjects | None:
+    outdated = getattr(state.session, "outdated", None)
+    return outdated if isinstance(outdated, OutdatedObjects) else None
 
 
 def _before_flag(name: str, state: _State, *_: object) -> None:
-    if isinstance(outdated := getattr(state.session, "outdated", None), OutdatedObjects) and name in state.dict:
+    if (outdated := _find_outdated(state)) is not None and name in state.dict:
         outdated.remember_flagged(state, name)
+
+
+def _before_removal(link: RelationshipProperty[Any], state: _State, member: Any, initiator: Any, **_: object) -> None:
+    # After `disk.host = other`, a backref removes the disk. That says nothing about the former host's other disks.
+    if (outdated := _find_outdated(state)) is not None and initiator.key == link.key:
+        outdated.remember_removed((state, link), [member])
+
+
+def _before_replacement(link: RelationshipProperty[Any], state: _State, members: list[Any], *_: object) -> None:
+    if (outdated := _find_outdated(state)) is None:
+        return
+    current = list_related(state.dict, link)
+    # `host.disks += [disk]` appends, and then assigns the collection to itself.
+    if link.key not in originals_of(state) or [*map(id, members)] != [*map(id, current)]:
+        outdated.remember_removed((state, link), current)

@@ -56,7 +56,8 @@ def load_columns(
 
 def list_current_columns(state: InstanceState[Any]) -> set[str]:
     """Return the columns that a query loads, and the deferred ones that the object has."""
-    columns = (column for column in state.mapper.column_attrs if not is_query_expression(column))
+    # The discriminator of concrete table inheritance is mapped, but is not an attribute.
+    columns = (column for column in state.mapper.column_attrs if column.instrument and not is_query_expression(column))
     return {column.key for column in columns if column.key in state.dict or not column.deferred}
 
 
@@ -123,6 +124,8 @@ def track_refreshed(state: InstanceState[Any], query: object, names: Collection[
         mutation_tracking.record_documents(state, documents.keys() & (documents if names is None else names))
 
 
-def list_stored_attributes(state: _State) -> list[str]:
-    """Return the attributes that can be loaded again, unlike the values of `with_expression`."""
-    return [*list_current_columns(state), *state.mapper.relationships.keys()]
+def expire_stored(session: Session, state: _State) -> None:
+    """Expire the attributes that can be loaded again, unlike the values of `with_expression`."""
+    links = [link.key for link in state.mapper.relationships]
+    session.expire(state.obj(), [*list_current_columns(state), *links])
+    state.expired = True  # This makes `Session.get` check that the row still exists.

@@ -1,10 +1,10 @@
 """Tell which rows and columns a statement concerns, and thereby which objects of a Session."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from functools import cache
-from typing import Any
+from typing import Any, Protocol
 
-from sqlalchemy import Column
+from sqlalchemy import Column, Join, Select
 from sqlalchemy.orm import LoaderCriteriaOption, Mapper, ORMExecuteState
 from sqlalchemy.orm.attributes import instance_state
 
@@ -16,11 +16,15 @@ from mesh_storage._adapters.sqlalchemy import (
 from mesh_storage._mapping.column_codecs import stored_type
 from mesh_storage._mapping.criteria_cache import cached
 from mesh_storage._mapping.mutation_tracking import is_mutable_type
-from mesh_storage._mapping.read_columns import ReadColumns, list_read_columns
+from mesh_storage._mapping.read_columns import ReadColumns, list_read_columns, list_read_tables
 from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, Statement
 
-type ListDerivedColumns = Callable[[frozenset[str]], frozenset[str] | None]
-"""Returns the columns that the server may compute in an UPDATE of some tables, or None if a trigger may set any."""
+
+class Catalog(Protocol):
+    """What the server knows about some tables, and their models do not tell. See `aio/_session/flusher.py`."""
+
+    def list_derived_columns(self, tables: frozenset[str]) -> frozenset[str] | None: ...
+    def has_view(self, tables: frozenset[str]) -> bool: ...
 
 
 @cache
@@ -45,7 +49,7 @@ def list_volatile_columns(mapper: Mapper[Any]) -> frozenset[str]:
     )
 
 
-def may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
+def may_read(query: ORMExecuteState, columns: Collection[str], catalog: Catalog) -> bool:
     """Return whether the result of a query may depend on any of the named columns.
 
     Merely loading an object does not count, because a query does not overwrite the attributes of an object that is
@@ -59,16 +63,28 @@ def may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
     if any(isinstance(option, LoaderCriteriaOption) for option in options_of(statement)):
         return True
 
-    # The tuple lets the cache hold a result of None, which means that the columns are unknown.
-    def analyze() -> tuple[ReadColumns]:
-        computed = (
+    def analyze() -> tuple[ReadColumns, frozenset[str]]:
+        computed = [
             column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column)
-        )
-        return (list_read_columns([statement, *computed]),)
+        ]
+        elements = [statement, *computed, *_list_eager_joins(query)]
+        return list_read_columns(elements), list_read_tables(elements)
 
     form = get_cache_key(statement)
-    (read,) = analyze() if form is None else cached(("read columns", form.key), analyze)
-    return read is None or not read.isdisjoint(columns)
+    read, tables = analyze() if form is None else cached(("read columns", form.key), analyze)
+    return read is None or not read.isdisjoint(columns) or catalog.has_view(tables)
+
+
+def _list_eager_joins(query: ORMExecuteState) -> list[Any]:
+    """Return the joins of a query, which include those of `joinedload`, and the terms that may sort its collections."""
+    statement: Any = query.statement
+    if not isinstance(statement, Select):
+        return []
+    joins: list[Any] = [source for source in statement.get_final_froms() if isinstance(source, Join)]
+    tables = list_read_tables(joins)
+    mappers = {mapper for own in query.all_mappers for mapper in own.registry.mappers}
+    links = [link for mapper in mappers for link in mapper.relationships if list_table_names(link.mapper) & tables]
+    return [*joins, *(term for link in links for term in link.order_by or ())]
 
 
 def list_identities(parameters: Parameters) -> Sequence[Identity] | None:

@@ -103,6 +103,9 @@ class StoredValues:
         self.is_used = self._has_flushed = True
         self.added_or_deleted.add(state)
 
+    def list_written(self) -> list[_State]:
+        return [*self._before_write]
+
     def is_written(self, entity: Any) -> bool:
         return instance_state(entity) in self._before_write
 
@@ -194,4 +197,4 @@ def _list_columns(mapper: Mapper[Any]) -> frozenset[str]:
 
 def _list_former_documents(state: _State) -> dict[str, _FormerDocument]:
     originals = originals_of(state)
-    return {name: _FormerDocument(form) for name, (_, form) in get_documents(state).items() if name in originals}
+    return {name: _FormerDocument(form) for name, (_, form, _) in get_documents(state).items() if name in originals}

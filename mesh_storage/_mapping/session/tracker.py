@@ -15,7 +15,7 @@ from collections.abc import Collection, Container, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import date, datetime
 from decimal import Decimal
-from functools import cache
+from functools import cache, partial
 from itertools import compress, filterfalse, repeat
 from operator import attrgetter, call, is_not
 from typing import Any
@@ -28,18 +28,19 @@ from sqlalchemy.orm.attributes import flag_modified, instance_state
 from mesh_storage._adapters.sqlalchemy import (
     events_of,
     expunge_alone,
+    listen_safely,
     originals_of,
 )
-from mesh_storage._adapters.sqlalchemy.flush import get_modified
+from mesh_storage._adapters.sqlalchemy.flush import get_modified, get_new
 from mesh_storage._adapters.sqlalchemy.mutable import MUTABLE_MODULE
 from mesh_storage._mapping.column_codecs import stored_type
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.mutation_tracking import differs, get_documents, is_mutable_type, is_own, record_documents
 from mesh_storage._mapping.session.document_scan import DocumentScan
 from mesh_storage._mapping.session.refreshing import list_current_columns, load_columns, track_refreshed
-from mesh_storage._mapping.session.shared_values import SharedValues
+from mesh_storage._mapping.session.shared_values import Attribute, SharedValues
 from mesh_storage._mapping.session.statement_scope import (
-    ListDerivedColumns,
+    Catalog,
     is_concerned,
     list_columns_beside_key,
     list_identities,
@@ -99,9 +100,11 @@ class SessionTracker:
         self._commits_until_sweep = 0
         self._scans = defaultdict[frozenset[type] | None, DocumentScan](DocumentScan)
         """The scan for the objects of some classes, and under None, for all objects."""
-        self._sharing = SharedValues()
+        self.sharing = SharedValues()
         self._compares_all = True
         """False inside `flushing_only`, where a flush compares only the documents of objects with other changes."""
+        self.is_flush_explicit = True
+        """False if another call causes the flush, perhaps in the middle of an expression that changes a new object."""
         self._next_query: ORMExecuteState | None = None
         self._has_inexact_keys = False
         """Whether a query may build a second object for the row of a tracked one, because its key has another form."""
@@ -121,13 +124,13 @@ class SessionTracker:
         # A flat `MutableDict` reports its own changes, so most flushes need not compare it. An application that has not
         # imported that extension has none.
         if self._reporting or MUTABLE_MODULE in sys.modules:
-            if all(_reports_changes(value) for value, _ in documents.values()):
+            if all(_reports_changes(value) for value, _, _ in documents.values()):
                 self._reporting.add(state)
             else:
                 self._reporting.discard(state)
         self.has_documents = True
         self._kept[state] = entity
-        self._sharing.unexplored.add(state)
+        self.sharing.unexplored.add(state)
         self._tracks_until_sweep -= 1
         if self._tracks_until_sweep < 0:
             self.sweep(collects=len(self._kept) > _COLLECTION_THRESHOLD)
@@ -141,7 +144,7 @@ class SessionTracker:
         tracked = [*filter(get_documents, states)]
         self.has_documents |= bool(tracked)
         self._kept.update(zip(tracked, _get_objects(tracked), strict=True))
-        self._sharing.unexplored.update(tracked)
+        self.sharing.unexplored.update(tracked)
         self._tracks_until_sweep -= len(tracked)
         if self._tracks_until_sweep < 0:
             self._sweep_older(len(tracked))
@@ -180,15 +183,19 @@ class SessionTracker:
         self.detect_inexact_keys(model_of(state.class_), [state])
         self.track(entity, state.dict.keys() - originals_of(state).keys())
 
-    def track_written(self, entity: object) -> None:
+    def track_written(self, entity: object, borrowers: Container[Attribute], *, is_new: bool = False) -> None:
         """Track an object that a flush has written, and untie its values from those that the caller may reuse."""
         state = instance_state(entity)
         copy_assigned_labels(entity)
         if state.manager.mapper in self.plain_mappers:
             return
         for name in _watch_mutable_attributes(state.manager.mapper):
-            if state.dict.get(name) is not None:
-                self._sharing.untie(state, name)
+            if (value := state.dict.get(name)) is not None:
+                self.sharing.untie(state, name, may_borrow=(state, name) in borrowers)
+                if is_new and (state, name) in borrowers:
+                    self.sharing.inserted.add((state, name))
+                elif is_new and self.is_flush_explicit:
+                    self.sharing.replaced[state, name] = value, state.dict[name]
         self.detect_inexact_keys(model_of(state.class_), [state])
         self.track(entity)
 
@@ -211,7 +218,7 @@ class SessionTracker:
         if len(self._kept) < len(states):
             self._scans.clear()  # They refer to the values of the released objects.
         if self._tracks_until_sweep < 0 or len(self._kept) < len(states):
-            self._sharing.keep_only(self._kept.keys())
+            self.sharing.keep_only(self._kept.keys())
             self._tracks_until_sweep = max(_MIN_SWEEP_THRESHOLD - len(self._kept), len(self._kept))
         return changed
 
@@ -253,49 +260,66 @@ class SessionTracker:
             state = instance_state(entity)
             if state not in self._kept:
                 continue
-            for name, (value, stored) in get_documents(state).items():
+            for name, (value, stored, _) in get_documents(state).items():
                 # Also check attributes that have been reassigned. If a value is modified in place and an equal value is
                 # then assigned, SQLAlchemy sees no change.
                 if name not in values or (values[name] is not value and name not in originals_of(state)):
                     continue
                 kind = state.manager.mapper.columns[name].type
                 if differs(value, stored, kind) or _has_other_types(values[name], value):
+                    self.sharing.replaced.pop((state, name), None)  # The caller has moved on to the copy.
                     yield entity, name
 
     def changed_ahead_of(
-        self, statement: Statement, parameters: Parameters, list_derived: ListDerivedColumns
+        self, statement: Statement, parameters: Parameters, catalog: Catalog
     ) -> list[tuple[object, str]]:
         """Return the in-place JSON changes of objects whose rows a repository statement may read or write."""
         if len(self._reporting) == len(self._kept):
             return []
         identities = list_identities(parameters)
+        if statement.loaded_mapper is not None and self._may_read_other_tables(statement, identities, catalog):
+            return self.find_silent_changes()
         if identities is not None:  # The statement names its rows, as `get` does, so only their objects matter.
             return [*self.changed_in_place(self._find_by_identities(statement, identities))]
         mappers = [mapper for mapper in self._list_mappers(statement) if mapper not in self.plain_mappers]
         if not mappers:
             return []
         is_large = len(self._kept) > _MAX_ALWAYS_COMPARED
-        if is_large and not self._may_depend_on_documents(statement, mappers, list_derived):
+        if is_large and not self._may_depend_on_documents(statement, mappers, catalog):
             return []
         classes = self._identity_classes(statement)
         changes = self.find_silent_changes(frozenset(mapper.class_ for mapper in mappers))
         return [(entity, name) for entity, name in changes if is_concerned(entity, classes, statement, parameters)]
 
-    def _may_depend_on_documents(
-        self, statement: Statement, mappers: list[Mapper[Any]], list_derived: ListDerivedColumns
-    ) -> bool:
+    def _may_read_other_tables(self, statement: Statement, identities: object, catalog: Catalog) -> bool:
+        """Return whether a query may depend on the documents of other models, through a view or a subquery."""
+        others = [mapper for mapper in self.mappers - self.plain_mappers if mapper is not statement.loaded_mapper]
+        if not others:
+            return False
+        if catalog.has_view(statement.read_tables):
+            return True
+        if identities is not None:
+            return False
+        if statement.compared_columns is None:
+            return True
+        mentioned = [mapper for mapper in others if not statement.read_tables.isdisjoint(list_table_names(mapper))]
+        return not statement.compared_columns.isdisjoint(self._list_affected_columns(mentioned, catalog))
+
+    def _may_depend_on_documents(self, statement: Statement, mappers: list[Mapper[Any]], catalog: Catalog) -> bool:
         """Return False if a statement neither filters nor sorts by a column that flushing a document may change."""
         # A query for another class of the same table builds a second object, which must show the changes too.
         builds_others = self._has_inexact_keys or any(mapper is not statement.loaded_mapper for mapper in mappers)
         if builds_others or statement.compared_columns is None:
             return True
-        return not statement.compared_columns.isdisjoint(self._list_affected_columns(mappers, list_derived))
+        return not statement.compared_columns.isdisjoint(self._list_affected_columns(mappers, catalog))
 
-    def _list_affected_columns(self, mappers: Iterable[Mapper[Any]], list_derived: ListDerivedColumns) -> set[str]:
+    def _list_affected_columns(self, mappers: Iterable[Mapper[Any]], catalog: Catalog) -> set[str]:
         """Return the names of the columns that may change when an in-place change of these models is flushed."""
         affected: set[str] = set()
         for mapper in mappers:
-            derived = None if self._has_update_listeners(mapper) else list_derived(list_table_names(mapper))
+            derived = (
+                None if self._has_update_listeners(mapper) else catalog.list_derived_columns(list_table_names(mapper))
+            )
             if derived is None:
                 derived = list_columns_beside_key(mapper)
             affected |= derived | list_volatile_columns(mapper)
@@ -314,31 +338,34 @@ class SessionTracker:
         """Record the ORM statement that is about to be executed, and will trigger the next autoflush."""
         self._next_query = query
 
-    def wrap_autoflush(self, list_derived: ListDerivedColumns) -> AbstractContextManager[None]:
+    def wrap_autoflush(self, catalog: Catalog) -> AbstractContextManager[None]:
         """Check JSON values for in-place changes only if the next query may depend on them."""
         query = self._next_query
         self._next_query = None
-        if not self.has_documents:
-            return _NO_OP
-        if query is None or not self._session.autoflush:
+        if query is None or not self.has_documents or not self._session.autoflush:
             return self.flushing_only(())
-        return self.flushing_only(self.changed_ahead_of_query(query, list_derived))
+        return self.flushing_only(self.changed_ahead_of_query(query, catalog))
 
-    def flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> AbstractContextManager[None]:
+    def flushing_only(
+        self, changed_json: Iterable[tuple[object, str]], *, is_explicit: bool = False
+    ) -> AbstractContextManager[None]:
         """During this block, flush only the given in-place JSON changes instead of checking every object."""
-        if not self.has_documents:
+        if not self.has_documents and not get_new(self._session):
             return _NO_OP
         flag_all(changed_json)
-        return self._comparing_only_edited()
+        return self._comparing_only_edited(is_explicit=is_explicit)
 
     @contextmanager
-    def _comparing_only_edited(self) -> Generator[None]:
+    def _comparing_only_edited(self, *, is_explicit: bool) -> Generator[None]:
         compared_all = self._compares_all
+        was_explicit = self.is_flush_explicit
         self._compares_all = False
+        self.is_flush_explicit = is_explicit
         try:
             yield
         finally:
             self._compares_all = compared_all
+            self.is_flush_explicit = was_explicit
 
     def flag_ahead_of_flush(self) -> None:
         """Flag the in-place changes. A flush marks the values of dirty objects as saved, so those always count."""
@@ -349,15 +376,13 @@ class SessionTracker:
         if self._compares_all:
             flag_all(self.find_silent_changes())
 
-    def changed_ahead_of_query(
-        self, query: ORMExecuteState, list_derived: ListDerivedColumns
-    ) -> list[tuple[object, str]]:
+    def changed_ahead_of_query(self, query: ORMExecuteState, catalog: Catalog) -> list[tuple[object, str]]:
         """Return the in-place JSON changes that a session query may depend on.
 
         Checking all objects before every query would make a loop of single-row reads take quadratic time.
         """
-        affected = self._list_affected_columns(self.mappers - self.plain_mappers, list_derived)
-        return self.find_silent_changes() if may_read(query, affected) else []
+        affected = self._list_affected_columns(self.mappers - self.plain_mappers, catalog)
+        return self.find_silent_changes() if may_read(query, affected, catalog) else []
 
     def list_written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
         """Return the session's objects whose rows a repository statement may have written.
@@ -439,7 +464,14 @@ def _watch_mutable_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
     )
     if names:
         event.listen(mapper, "refresh", track_refreshed, raw=True)
+    for name in names:
+        listen_safely(mapper.class_manager[name], "modified", partial(_before_flag, name), raw=True)
     return names
+
+
+def _before_flag(name: str, state: _State, *_: object) -> None:
+    if isinstance(tracker := getattr(state.session, "json_tracker", None), SessionTracker):
+        tracker.sharing.restore_replaced(state, name)
 
 
 def flag_all(changes: Iterable[tuple[object, str]]) -> None:

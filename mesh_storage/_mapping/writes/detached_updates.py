@@ -49,5 +49,6 @@ def mark_written(model: ModelInfo[Any], state: _State) -> None:
             if state.dict[name] is not None:
                 sharing.untie(state, name)
         record_documents(state, model.documents)
+        sharing.copy_for_commit()
     copy_assigned_labels(state.obj())
     mark_stored(state, state.key)

@@ -18,7 +18,7 @@ from mesh_storage._adapters.sqlalchemy.flush import get_deleted, get_flush_order
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, is_query
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.model_info import ModelInfo, model_of
-from mesh_storage._mapping.session.statement_scope import ListDerivedColumns
+from mesh_storage._mapping.session.statement_scope import Catalog
 from mesh_storage._mapping.writes.models import PlainModel, find_plain_model
 from mesh_storage._mapping.writes.rows import Change, DeleteWrite, UpdateWrite, Write, bind_inserts, bind_updates
 
@@ -96,14 +96,14 @@ class FlushPlan:
         if writes:
             yield writes
 
-    def finish(self, list_derived: ListDerivedColumns) -> None:
+    def finish(self, catalog: Catalog) -> None:
         """Tell the session that its objects are written."""
         mark_flushed(self._session, new=self._new, edited=self._edited, deleted=self._deleted)
         entities: dict[int, object] = {}
         for write in self._expiring:
             expired = write.expired
             # An AFTER trigger may have changed the row since the UPDATE returned its values.
-            if write.returned_early and list_derived(write.statement.tables) is None:
+            if write.returned_early and catalog.list_derived_columns(write.statement.tables) is None:
                 expired = [*expired, *write.returned_early]
             if expired:
                 entities = entities or {id(state.dict): state.obj() for state in self._edited}
@@ -157,7 +157,7 @@ class FlushPlan:
         if link.secondary is not None or is_query(link) or not (is_new or link.uselist):
             raise _NotPlainError
         change = RelationshipChange(state, link)
-        if change.deleted or any(member.mapper is not link.mapper for member in change.added):
+        if change.deleted or change.has_none or any(member.mapper is not link.mapper for member in change.added):
             raise _NotPlainError
         if link.direction is ONETOMANY:
             for child in change.added:

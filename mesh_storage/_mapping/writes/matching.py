@@ -11,9 +11,8 @@ from sqlalchemy.orm import InstanceState
 from mesh_storage._mapping.column_codecs import NUMBER, internal, stored_type
 from mesh_storage._mapping.criteria_cache import Bound
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._mapping.session.writing import find_differences
 from mesh_storage._mapping.table_sql import values_of
-from mesh_storage._mapping.write_values import Names, preparer_of
+from mesh_storage._mapping.write_values import Names, find_differences, preparer_of
 from mesh_storage._mapping.writes.models import PlainModel
 from mesh_storage._mapping.writes.rows import Change, Values
 from mesh_storage._mapping.writes.statements import is_plain_json
@@ -43,8 +42,10 @@ class Put:
         self.stored = stored
         """The rows that exist, as they were before the call, by the positions of their objects."""
         self.omitted = preparer.list_all_omitted(states, given)
-        self.new = sorted((number for number in range(len(given)) if number not in stored), key=order.__getitem__)
+        self.new = [number for number in range(len(given)) if number not in stored]
         """The positions of the other objects, in the order in which they are inserted."""
+        if not plain.model.refers_to_itself:
+            self.new.sort(key=order.__getitem__)
         self.results = [stored.get(number) or row.copy() for number, row in enumerate(given)]
         """The values that each object will show."""
         self._replaced = {number: self._list_replaced(states[number], given[number]) for number in stored}
@@ -86,7 +87,7 @@ class Put:
         changes: list[Change] = []
         for position, (number, found) in enumerate(self._changed.items()):
             row = locked[position]
-            is_same = not model.documents and row == self.stored[number]  # In a JSON value, 1 would equal True.
+            is_same = model.has_comparable_rows and row == self.stored[number]
             changed = found if is_same else find_changes(model, self._replaced[number], row)
             if not self._plain.updatable.issuperset(changed):
                 return None

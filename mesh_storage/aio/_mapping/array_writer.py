@@ -17,8 +17,7 @@ from mesh_storage._mapping.criteria_cache import Bound
 from mesh_storage._mapping.detached_objects import ARGUMENT
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.session.stale_versions import StaleVersions
-from mesh_storage._mapping.session.writing import find_differences
-from mesh_storage._mapping.write_values import Names, preparer_of, record_omitted
+from mesh_storage._mapping.write_values import Names, find_differences, preparer_of, record_omitted
 from mesh_storage._mapping.writes import arrays
 from mesh_storage._mapping.writes.new_objects import are_constructed
 from mesh_storage._postgres.statement import Row
@@ -66,6 +65,8 @@ class AsyncArrayWriter[M]:
         preparer = preparer_of(model)
         keys = [preparer.unique_key(vars(entity), by) for entity in entities]
         found = await self._find(by, keys)
+        if found and model.has_set_listeners():
+            return None
         omitted = [*map(preparer.list_omitted, entities)]
         new: list[int] = []
         changed = defaultdict[frozenset[str], list[dict[str, Any]]](list)

@@ -12,6 +12,7 @@ from mesh_storage._mapping import mutation_tracking
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.session import writing
 from mesh_storage._mapping.session.arguments import Arguments
+from mesh_storage._mapping.session.assignments import discarding_on_error, list_assignments
 from mesh_storage._mapping.session.load_filters import WHOLE, record_filter
 from mesh_storage._mapping.session.matching import (
     Found,
@@ -24,13 +25,12 @@ from mesh_storage._mapping.session.matching import (
     skip_stored_links,
 )
 from mesh_storage._mapping.session.refreshing import list_unchanged_columns, load_columns
-from mesh_storage._mapping.session.writing import find_differences
-from mesh_storage._mapping.write_values import Names, preparer_of, record_omitted
-from mesh_storage.aio._mapping.statements import AsyncSessionCalls, naming_field
+from mesh_storage._mapping.write_values import Names, find_differences, preparer_of, record_omitted
+from mesh_storage.aio._mapping.statements import AsyncSessionCalls, fail_partial_call, naming_field
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._session.savepoint import savepoint
 from mesh_storage.aio._session.session import AsyncJoinedSession, session_of
-from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorageError
+from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
 
 _PUT_ATTEMPTS = 5
 
@@ -75,16 +75,11 @@ class AsyncFlushWriter[M]:
 
         def patch(session: AsyncJoinedSession) -> None:
             session.flusher.flush_with([entity])
-            try:
+            with discarding_on_error(session, [state]), session.no_autoflush:
                 for name, value in values.items():
                     setattr(entity, name, value)
                 preparer_of(model).check_required(entity)
                 session.write([entity])
-            except Exception:
-                # If a validator rejects the second value, and the caller continues, the first must not be committed.
-                if not self._transaction.has_failed() and (assigned := [*originals_of(state)]):
-                    session.refresh(entity, assigned)
-                raise
 
         with naming_field(self._transaction, model, [values]):
             await self._write(patch)
@@ -171,7 +166,7 @@ class AsyncFlushWriter[M]:
                 flag_modified(entity, name)  # The caller has assigned the value that it had read.
         # Another client has changed a column that this write leaves alone, so the result has to show the row's value.
         is_outdated = not differing.keys() <= originals_of(state).keys()
-        stored: M = session.write([entity])[0]
+        stored: M = session.write([entity], list_assignments([(entity, row)]))[0]
         if is_outdated:
             session.outdated.refresh_columns({instance_state(stored)})
         return stored
@@ -187,9 +182,9 @@ class AsyncFlushWriter[M]:
             try:
                 if pending:
                     await self._put(pending, by, stored, nulls_count=nulls_count)
-            except MeshStorageError as error:
-                if self._transaction.connection.pending_writes > writes_before and not self._transaction.has_failed():
-                    self._transaction.fail(error)  # A part of the call must not be committed.
+            except Exception as error:
+                if self._transaction.connection.pending_writes > writes_before:
+                    fail_partial_call(self._transaction, error)
                 raise
         return [stored[id(entity)] for entity in entities]
 
@@ -257,6 +252,8 @@ class AsyncFlushWriter[M]:
             with session.no_autoflush:  # An autoflush would compare the JSON values of all objects.
                 new, existing = match_rows(session, entities, by, nulls_count=nulls_count)
             # The session's objects for these rows may have in-place changes. If the flush writes any, search again.
+            for pair in existing:
+                self._use_held_key(*pair)
             known = (session.identity_map.get(get_row_key(*pair)) for pair in existing)
             writes_before = connection.session_writes
             session.flusher.flush_with([entity for entity in known if entity is not None])
@@ -285,8 +282,10 @@ class AsyncFlushWriter[M]:
         entities = [entity for entity, _ in found]
         assigned = [writing.list_assigned_collections(entity) for entity in entities]
         constructed = [state for state in map(instance_state, entities) if not state.has_identity]
+        assignments = list_assignments(found)
         for entity, row in found:
             check_class(entity, row)
+            self._use_held_key(entity, row)
             values = find_changed_values(entity, row)
             preparer_of(model_of(entity.__class__)).check_for_session(entity, values)
             writing.take_over(entity, row, values)
@@ -295,7 +294,7 @@ class AsyncFlushWriter[M]:
             skip_stored_links(session, entities)
             for state in constructed:
                 writing.replace_single_children(session, state)
-        joined = session.write([*entities, *added])[: len(entities)]
+        joined = session.write([*entities, *added], assignments)[: len(entities)]
         # The collections of a constructed object replace the stored ones, so load those and remove the other members.
         wanted = {
             (instance_state(own), link): members
@@ -309,6 +308,14 @@ class AsyncFlushWriter[M]:
             writing.remove_other_members(wanted)
             session.flusher.flush_with(())
         return joined
+
+    def _use_held_key(self, entity: M, row: dict[str, Any]) -> None:
+        """Give a row the key of an object if the session knows the row by that form, such as the text of a UUID."""
+        model = self._model
+        if not model.has_plain_key:
+            key = preparer_of(model).find_key(entity)
+            if self._session.session_rows.get_held(model, key) is not None:
+                row.update(zip(model.keys, key, strict=True))
 
     def _refresh_known(self, session: AsyncJoinedSession, entities: list[M]) -> None:
         """Refresh the session's own objects for the rows of these, because they will receive the changes."""

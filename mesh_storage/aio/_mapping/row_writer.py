@@ -3,7 +3,7 @@
 A method that returns None has written nothing, and leaves the call to `flush_writer.py`.
 """
 
-from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import takewhile
@@ -103,7 +103,7 @@ class AsyncRowWriter[M]:
             return None
         is_first_statement = not self._has_session() and self._transaction.is_idle()
         stored = await self._search(by, keys, given, locks=False)
-        if stored is None or self._holds_any(stored.values()):
+        if stored is None or self._holds_any(stored.values()) or (stored and model.has_set_listeners()):
             return None
         if stored and (await self._may_return_stale_values() or await self._has_other_rows(by, given, stored)):
             return None
@@ -130,7 +130,7 @@ class AsyncRowWriter[M]:
         model = self._model
         preparer = self._preparer
         state = instance_state(entity)
-        if self._has_session() or not detached_updates.is_fully_loaded(self._plain, state):
+        if self._has_session() or model.has_set_listeners() or not detached_updates.is_fully_loaded(self._plain, state):
             return None
         omitted = preparer.list_omitted(entity)
         self._transaction.objects.scopes.admit(state)  # This also flags the changes in place.
@@ -156,7 +156,7 @@ class AsyncRowWriter[M]:
         transaction = self._transaction
         model = self._model
         plain = self._plain
-        held = self._find_held(key, given)
+        held = self._find_held(key)
         states = {instance_state(entity) for entity in (held, given) if entity is not None}
         # A deletion that has to cascade, unlink a child or compare an outdated object needs a flush.
         is_alone = all(map(self._is_deleted_alone, states)) if states else plain.deletes_alone(None)
@@ -393,15 +393,12 @@ class AsyncRowWriter[M]:
             return False
         return session_of(self._transaction).json_tracker.has_loaded(self._model.mapper)
 
-    def _find_held(self, key: Sequence[Any], given: M | None) -> M | None:
+    def _find_held(self, key: Sequence[Any]) -> M | None:
         """Return the session's object for the row that is about to be deleted, if it has one."""
         if self._transaction.session is None:
             return None
-        identity = None if given is None else instance_state(given).key
-        identity = identity or self._model.mapper.identity_key_from_primary_key(tuple(key))
-        if not isinstance(key[0], Hashable):
-            return None
-        return session_of(self._transaction).identity_map.get(identity)
+        held: M | None = session_of(self._transaction).session_rows.get_held(self._model, key)
+        return held
 
     def _is_deleted_alone(self, state: _State) -> bool:
         """Return whether a flush would send nothing but the DELETE of this object's row."""

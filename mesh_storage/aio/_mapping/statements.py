@@ -27,9 +27,10 @@ from mesh_storage._mapping.session import bulk
 from mesh_storage._mapping.session.cascades import reload_cascades
 from mesh_storage._mapping.session.conflicts import check_parents
 from mesh_storage._mapping.session.reader import Reader
+from mesh_storage._mapping.session.refreshing import load_columns
 from mesh_storage._mapping.session.stale_versions import name_version
 from mesh_storage._mapping.session.writing import check_cascade
-from mesh_storage._mapping.write_values import Sent, preparer_of
+from mesh_storage._mapping.write_values import Sent, require_preparer
 from mesh_storage._postgres.error_translation import QUOTED
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
@@ -78,10 +79,16 @@ def translate_error(
         error = InvalidInputError(
             f"SQLAlchemy rejected the call: {error}", field="entities" if footprint.writes else "load"
         )
-    if has_written and transaction.failure is None:  # A partially executed call must not be committed.
+    if has_written:
+        fail_partial_call(transaction, error)
+    return error
+
+
+def fail_partial_call(transaction: AsyncTransaction, error: Exception) -> None:
+    """Keep a call that has raised after writing a row from being committed."""
+    if transaction.failure is None:
         message = f"a listener raised {type(error).__name__} after the call had written a row; roll back"
         transaction.fail(error if isinstance(error, MeshStorageError) else MeshStorageError(message))
-    return error
 
 
 def naming_field(
@@ -167,7 +174,7 @@ class AsyncSessionCalls[M]:
 
     async def delete(self, key: Sequence[Any], *, cascade: bool, given: M | None, if_version: object) -> bool:
         """Delete a row, and return whether it existed. It must have `if_version` and the version of `given`."""
-        preparer = preparer_of(self._model)
+        preparer = require_preparer(self._model)
 
         def delete(session: AsyncJoinedSession) -> bool:
             is_own = given is not None and given in session
@@ -185,7 +192,7 @@ class AsyncSessionCalls[M]:
                 return delete_row(session, expected)
 
         def delete_row(session: AsyncJoinedSession, expected: object) -> bool:
-            known = session.identity_map.get(self._model.mapper.identity_key_from_primary_key(tuple(key)))
+            known = session.session_rows.get_held(self._model, key)
             if cascade and known is not None:  # The read below would drop the children that a filter now hides.
                 reload_cascades(session, session.outdated, {instance_state(known)}, only_outdated=True)
             entity = Reader(session, self._model, for_update=True).find(key)
@@ -203,6 +210,27 @@ class AsyncSessionCalls[M]:
             return True
 
         return await self.write(delete)
+
+    async def flush_edit(self, held: M, if_version: object) -> object:
+        """Flush the pending edit of an object, and return the version that its row must have afterwards.
+
+        `if_version` refers to the row before that edit, whose flush gives the row a new version.
+        """
+        preparer = require_preparer(self._model)
+        name = preparer.columns.version or ""
+
+        def flush(session: AsyncJoinedSession) -> tuple[object, object]:
+            if name not in vars(held):  # A rollback has expired it.
+                load_columns(session, [held], lambda _: [name])
+            version = preparer.find_expected_version(held)
+            session.flusher.flush_with([held])
+            return version, getattr(held, name)
+
+        before, after = await self.write(flush)
+        if after == before:
+            return if_version
+        preparer.check_version(if_version, {**vars(held), name: before})
+        return after
 
     async def delete_many(self, criteria: Sequence[Criterion]) -> int:
         def delete(session: AsyncJoinedSession) -> int:
@@ -226,7 +254,8 @@ class AsyncSessionCalls[M]:
         values = assigned | {name: value for name, value in sent.items() if model.values[name].is_sent_unchanged}
 
         def update(session: AsyncJoinedSession) -> int:
-            session.flush()
+            with session.json_tracker.flushing_only(session.json_tracker.find_silent_changes()):
+                session.flush()
             written = set[Any]() if session.identity_map else None
             with session.outdated.keeping_versions():
                 stale = session.session_rows.lock_matching(model, criteria)
@@ -261,7 +290,7 @@ class AsyncPrecompiledReader[M]:
 
     async def find(
         self,
-        key: Sequence[Any],  # noqa: ARG002 - a Session needs the key as it was given
+        key: Sequence[Any],
         parameters: Parameters,
         load: Sequence[Any],
         for_update: RowLock,
@@ -271,9 +300,14 @@ class AsyncPrecompiledReader[M]:
         rows = await self._transaction.fetch_all(*query.bound(parameters))
         if not rows:
             return None
-        if load or not self.is_detached:
-            return (await self._load_objects(rows, load, for_update))[0]
-        return model.one(rows[0])
+        if self.is_detached and not load:
+            return model.one(rows[0])
+        found = (await self._load_objects(rows, load, for_update))[0]
+        if not model.has_plain_key and self._transaction.session is not None:
+            found = session_of(self._transaction).session_rows.prefer_held(
+                model, key, found, is_refresh=bool(for_update)
+            )
+        return found
 
     async def select(
         self,

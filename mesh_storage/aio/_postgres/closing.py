@@ -52,6 +52,9 @@ async def close(transaction: AsyncTransaction) -> bool:
                 if session is not None:
                     await call_sqlalchemy(session.lifecycle.detach)
                 await transaction.undo_work(is_last=True)
+                if session is not None and session.nested_transactions.postponed:
+                    await transaction.call_rollback_listeners()
+                    await transaction.checkout.discard_work(None)  # A listener's query has begun another transaction.
         finally:
             if transaction.state is OPEN:
                 transaction.mark_released()

@@ -5,7 +5,7 @@ SQLAlchemy's flush. After the `before_flush` listeners, that flush calls `flush_
 statements only if that method declines.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, takewhile
 from operator import attrgetter
@@ -14,28 +14,32 @@ from typing import Any
 import psycopg
 from sqlalchemy import event
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage._adapters.sqlalchemy import events_of, is_clean, originals_of
 from mesh_storage._adapters.sqlalchemy.flush import abort_flush, list_changes
+from mesh_storage._adapters.sqlalchemy.object_state import is_edited
 from mesh_storage._mapping.deep_copies import check_collections
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.session.conflicts import check_assigned_versions, check_flush
 from mesh_storage._mapping.session.outdated import OutdatedObjects
+from mesh_storage._mapping.session.shared_values import Attribute
 from mesh_storage._mapping.session.stale_versions import get_version
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.write_values import forget_omitted, mark_replacements, preparer_of
 from mesh_storage._mapping.writes.flush_plan import plan_flush
 from mesh_storage._mapping.writes.rows import Write, wrap_conversion_error
+from mesh_storage._postgres.query_plans import IndexPlans
 from mesh_storage._postgres.statement import Parameters, Statement
 from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
 from mesh_storage.aio._postgres.fast_path import may_write_rows
 from mesh_storage.aio._postgres.pipelines import send_batches
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, StaleVersionError
+from mesh_storage.models.table_names import TABLES
 
 _MAX_FLUSHES = 100
 
@@ -63,6 +67,10 @@ class AsyncFlusher:
         """The changed objects of the running flush, whose JSON values have to be recorded as stored afterwards."""
         self._is_refused = False
         """Whether a conflict has stopped the running flush before it wrote anything."""
+        self._bystanders: Container[InstanceState[Any]] | None = None
+        """During a repository's write, the objects whose changes it flushes only because they were pending."""
+        self._borrowers: Container[Attribute] = ()
+        """The attributes whose assigned values the running flush leaves in place (see `shared_values.py`)."""
 
     def may_have_changes(self) -> bool:
         """Return whether a flush may write something, including in-place changes that nobody has looked for yet."""
@@ -79,7 +87,7 @@ class AsyncFlusher:
     def flush_ahead_of(self, statement: Statement, parameters: Parameters) -> None:
         """Autoflush pending changes before a repository statement, as SQLAlchemy does before a query."""
         if self._session.autoflush and not self._transaction.options.read_only:
-            changed_json = self._tracker.changed_ahead_of(statement, parameters, self.list_derived_columns)
+            changed_json = self._tracker.changed_ahead_of(statement, parameters, self)
             if changed_json or self.has_pending_changes():
                 with self._tracker.flushing_only(changed_json):
                     self._session.flush()
@@ -88,6 +96,35 @@ class AsyncFlusher:
         """Return the columns that the server may compute in an UPDATE of these tables, or None if it may set any."""
         transaction = self._transaction
         return call_back(transaction.perform(transaction.connection.list_derived_columns, tables))
+
+    def has_view(self, tables: frozenset[str]) -> bool:
+        """Return whether any of these relations may be a view, whose rows can depend on any table."""
+        tables = tables.difference(TABLES)
+        if not tables:
+            return False
+        inspected = self._inspect(tables)
+        return inspected is None or not inspected.views.isdisjoint(tables)
+
+    def has_write_trigger(self, tables: frozenset[str]) -> bool:
+        inspected = self._inspect(tables)
+        return inspected is None or any(map(inspected.has_write_trigger, tables))
+
+    def _inspect(self, tables: frozenset[str]) -> IndexPlans | None:
+        transaction = self._transaction
+        return call_back(transaction.perform(lambda: transaction.connection.inspect_tables(tables)))
+
+    def flush_all(self, is_explicit: bool) -> None:  # noqa: FBT001 - it is called in a greenlet
+        """Flush all changes, including those in place. `is_explicit` tells whether the caller has asked for that."""
+        with self._tracker.flushing_only(self._tracker.find_silent_changes(), is_explicit=is_explicit):
+            self._session.flush()
+
+    def flush_written(self, entities: Iterable[Any], bystanders: Container[InstanceState[Any]]) -> None:
+        """Like `flush_with`, for the objects of a repository's write. `bystanders` were pending before that call."""
+        self._bystanders = bystanders
+        try:
+            self.flush_with(entities)
+        finally:
+            self._bystanders = None
 
     def flush_with(self, entities: Iterable[Any]) -> None:
         """Flush, but look for in-place JSON changes only in these objects and in those that have other changes."""
@@ -107,7 +144,9 @@ class AsyncFlusher:
             if not self.has_pending_changes():
                 return
             self._session.flush()
-        raise FlushError(f"listeners still changed objects after {_MAX_FLUSHES} flushes")
+        raise FlushError(
+            f"Over {_MAX_FLUSHES} subsequent flushes have occurred, because a listener keeps changing objects"
+        )
 
     def flush_changes(self, objects: Sequence[Any] | None) -> None:
         """Check and write the pending changes. If a check fails, nothing is sent, and the caller may continue."""
@@ -133,11 +172,12 @@ class AsyncFlusher:
         try:
             # This includes objects without a net change, because an equal assignment replaces a JSON value too.
             self._flushed = changed
+            self._borrowers = self._choose_borrowers(new, changed)
             if not has_listeners:
                 self._check(new, changed, deleted)
             self._inherited.flush(objects)
             for entity in self._flushed:
-                self._tracker.track_written(entity)
+                self._tracker.track_written(entity, self._borrowers)
             self._outdated.refresh_other_classes(versions, self._tracker.mappers)
         except BaseException as error:
             failure = error
@@ -151,11 +191,28 @@ class AsyncFlusher:
             if has_listeners:
                 event.remove(session, "before_flush", self._check_after_listeners)
             self._flushed = ()
+            self._borrowers = ()
             self._is_refused = False
             self._outdated.set_flushing(was_flushing)
             if not self._transaction.is_waiting:
                 self._transaction.connection.is_flushing = was_flushing
             session.autoflush = autoflush
+
+    def _choose_borrowers(self, new: list[Any], changed: list[Any]) -> Container[Attribute]:
+        """Spare the values that the caller may be changing through their attributes, and has not asked to write."""
+        if self._tracker.sharing.borrowed:
+            self._tracker.sharing.check_reuse(instance_state(entity) for entity in [*changed, *new])
+        if self._transaction.commits.is_last:
+            return ()
+        # After `session.add(Report(lines=lines))` and `session.flush()`, the caller may reuse its list.
+        entities = changed if self._tracker.is_flush_explicit else [*changed, *new]
+        states = [instance_state(entity) for entity in entities]
+        if self._bystanders is not None:
+            states = [state for state in states if state in self._bystanders]
+        return self._tracker.sharing.choose_borrowers(states)
+
+    def track_inserted(self, entity: Any) -> None:
+        self._tracker.track_written(entity, self._borrowers, is_new=True)
 
     def flush_plain_rows(self) -> bool:
         """Write the checked changes with precompiled statements, or return False if they need SQLAlchemy's flush."""
@@ -173,7 +230,7 @@ class AsyncFlusher:
             while writes := _bind_next(stages):
                 call_back(self._send(writes))  # type: ignore[func-returns-value, unused-ignore]
             self._flushed = [*filter(self._tracker.has_new_values, self._flushed)]
-            plan.finish(self.list_derived_columns)
+            plan.finish(self)
         except BaseException:
             abort_flush(session)  # Leave the session as SQLAlchemy's own failed flush would.
             raise
@@ -206,7 +263,7 @@ class AsyncFlusher:
         """Refuse the changes of a read-only unit of work. Otherwise, remember what a rollback has to restore."""
         options = self._transaction.options
         if options.read_only:
-            for entity in chain(new, deleted, filter(self._session.is_modified, changed)):
+            for entity in chain(new, deleted, filter(is_edited, changed)):
                 options.check_writable(entity)
         self._stored.remember_before_write(changed)
         for entity in changed:

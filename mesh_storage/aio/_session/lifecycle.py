@@ -10,34 +10,41 @@ updates the objects and calls the listeners, but does not decide what is stored.
 """
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
-from sqlalchemy import inspect
 from sqlalchemy.orm import Session, SessionTransaction
-from sqlalchemy.orm.attributes import instance_state, set_committed_value
+from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import (
+    attach_alone,
     autobegin,
     events_of,
     expunge_alone,
     find_own_events,
+    group_by_mapper,
+    list_mappers,
     mark_prepared,
     parents_of,
 )
+from mesh_storage._adapters.sqlalchemy.flush import list_written
 from mesh_storage._mapping.allowlist import WRITES
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import drop_contradicted
 from mesh_storage._mapping.session.outdated import OutdatedObjects
-from mesh_storage._mapping.session.refreshing import list_stored_attributes
+from mesh_storage._mapping.session.refreshing import expire_stored
+from mesh_storage._mapping.session.statement_scope import list_table_names
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.session.writing import attach_restored
-from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, arose_from
+from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, arose_from, restore_sqlalchemy_error
+from mesh_storage.aio._concurrency.primitives import call_back
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._session.flusher import AsyncFlusher, fail_if_inactive
 from mesh_storage.aio._session.nested import AsyncNestedTransactions
 from mesh_storage.aio._session.rows import AsyncSessionRows
 from mesh_storage.errors import MeshStorageError
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
 
 logger = logging.getLogger("mesh_storage")
 
@@ -71,7 +78,9 @@ class AsyncSessionLifecycle:
         self._discards_edits = False
         """Whether the block has raised, so that its objects also lose the edits that were never flushed."""
         self._is_prepared = False
-        """Whether the `before_commit` listeners have run. A commit under a lease prepares itself twice."""
+        """Whether `prepare_commit` must not repeat its work. A commit under a lease prepares itself twice."""
+        self._is_sessions_rollback = False
+        """Whether the caller has asked the session itself to roll back, and so expects SQLAlchemy's warnings."""
         self._is_following_commit = False
         self._is_following_rollback = False
         self._listener_failure: tuple[BaseException, SessionTransaction | None] | None = None
@@ -86,6 +95,43 @@ class AsyncSessionLifecycle:
             or events_of(self._session).before_commit
             or not self._session.is_active
         )
+
+    def commit_for_session(self, commit_unit: Callable[[], Any]) -> None:
+        """Carry out `session.commit()`, which raises SQLAlchemy's errors instead of their translations."""
+        transaction = self._transaction
+        transaction.commits.check_allowed(by_session=True)
+        transaction.check_open(is_exclusive=True)
+        transaction.savepoints.check_none_open()
+        if self.awaits_rollback():
+            Session.commit(self._session)  # This raises `PendingRollbackError`.
+        if not transaction.has_failed():
+            self.prepare_commit()
+        was_prepared = self._is_prepared
+        self._is_prepared = True
+        try:
+            call_back(commit_unit())
+        except MeshStorageError as error:
+            if self.is_listener_at_fault(error):
+                raise
+            failure = error
+        else:
+            return
+        finally:
+            if not was_prepared:
+                self._is_prepared = False
+        raise restore_sqlalchemy_error(failure, is_lost=transaction.connection.closed)
+
+    def roll_back_for_session(self) -> None:
+        self._transaction.savepoints.check_none_open()
+        self._is_sessions_rollback = True
+        try:
+            call_back(self._transaction.rollback())  # type: ignore[func-returns-value, unused-ignore]
+        finally:
+            self._is_sessions_rollback = False
+
+    def awaits_rollback(self) -> bool:
+        """Return whether a flush has failed, so that SQLAlchemy refuses all further work."""
+        return not self._session.is_active and not self.is_listener_at_fault(None)
 
     def prepare_commit(self) -> None:
         """Release the caller's open savepoints, call the `before_commit` listeners and flush, in SQLAlchemy's order."""
@@ -112,7 +158,7 @@ class AsyncSessionLifecycle:
             if not before_commit and self._is_private():
                 self._flusher.flush_changes(None)
             else:
-                with self._tracker.flushing_only(()):
+                with self._tracker.flushing_only((), is_explicit=True):
                     self._session.flush()
             self._flusher.flush_until_clean()
 
@@ -121,11 +167,24 @@ class AsyncSessionLifecycle:
         if self._transaction.connection.has_written:
             # After `disk.host_id = other.id`, the former host's loaded `disks` still contain the disk.
             drop_contradicted(self._session, self._tracker.mappers, self._outdated.refresh_keeping_versions)
+            if not self._transaction.commits.is_last:
+                self._refresh_triggered()
+        if self._tracker.has_documents:
+            self._tracker.sharing.copy_for_commit()
 
         if before_commit:
             # In `follow_commit`, SQLAlchemy would call the listeners again, although the COMMIT has been sent.
             mark_prepared(self._session.get_transaction())
             self._is_prepared = True
+
+    def _refresh_triggered(self) -> None:
+        """Refresh the written objects that a trigger may have changed. Their next edit would seem to conflict."""
+        written = [*list_written(self._session), *self._stored.list_written()]
+        # A mesh, node or route is compared by its version instead.
+        mappers = [mapper for mapper in list_mappers(written) if mapper.version_id_col not in LIBRARY_OBJECTS]
+        triggered = [mapper for mapper in mappers if self._flusher.has_write_trigger(list_table_names(mapper))]
+        for _, states in group_by_mapper(written, triggered):
+            self._outdated.refresh_keeping_versions({*states})
 
     def follow_commit(self, is_last: bool) -> None:  # noqa: FBT001 - it is called in a greenlet
         """Update the session after the server has committed. Its objects stay persistent, and keep their values."""
@@ -175,6 +234,11 @@ class AsyncSessionLifecycle:
             return True
         return inactive is not None and inactive is self._session.get_transaction()
 
+    def check_not_rolling_back(self) -> None:
+        """Refuse SQL during a rollback, which would take SQLAlchemy's own refusal for a failure of the connection."""
+        if self._is_following_rollback:
+            raise MeshStorageError("a listener cannot run SQL during a rollback; use the event after_soft_rollback")
+
     def follow_rollback(self) -> None:
         """Update the session after a rollback. Objects inserted in the transaction become transient again."""
         self._is_following_rollback = True
@@ -197,18 +261,23 @@ class AsyncSessionLifecycle:
             autobegin(self._session)
         if self._session.in_transaction():  # Otherwise, SQLAlchemy expires nothing.
             self._outdated.forget_expired()
-        if not self._session.is_active:
-            # A flush has failed, so SQLAlchemy has already rolled back. It would warn about the changes made since
-            # then.
-            self._expunge_each([*self._session.new, *self._session.dirty, *self._session.deleted])
-        elif self._session.in_transaction():
             # Do not wait for `after_rollback`. On a lost connection, SQLAlchemy expires the objects without that event.
             self._stored.save_before_rollback([*self._session.identity_map.values()])
+        if not self._is_sessions_rollback and self.awaits_rollback():
+            self._discard_late_changes()
         try:
-            self._inherited.rollback()
+            self._nested.roll_back_with(self._inherited.rollback)
         except DRIVER_ERRORS as error:
             # The server rolls back the transaction of a lost connection.
             logger.debug("rollback failed", exc_info=error)
+
+    def _discard_late_changes(self) -> None:
+        """Discard the changes made since a flush failed. SQLAlchemy would do that too, but with a warning."""
+        for entity in self._session.new:
+            expunge_alone(self._session, entity)
+        for entity in self._session.deleted:
+            attach_alone(self._session, instance_state(entity))
+        self._session.expire_all()
 
     def handle_session_rollback(self) -> None:
         """Handle SQLAlchemy's `after_rollback` event, which comes just before it expires the objects.
@@ -244,12 +313,12 @@ class AsyncSessionLifecycle:
             return
         # Restoring has detached these objects. They rejoin the session, and are expired like all others.
         for entity in attach_restored(self._session, self._transaction.objects, restored):
-            self._session.expire(entity, list_stored_attributes(instance_state(entity)))
+            expire_stored(self._session, instance_state(entity))
         # The rollback has expired the primary keys too. Set them again, because under asyncio the caller needs
-        # `node.id` to read the node again.
+        # `node.id` to read the node again. They still count as expired, so `Session.get` checks that the row exists.
         for entity in self._session.identity_map.values():
-            for name, value in zip(model_of(type(entity)).keys, instance_state(entity).identity or (), strict=True):
-                set_committed_value(entity, name, value)
+            state = instance_state(entity)
+            state.dict.update(zip(model_of(type(entity)).keys, state.identity or (), strict=True))
 
     def discard_edits(self) -> None:
         """Make the rollback undo the edits that are still pending too, because the block has raised."""
@@ -279,11 +348,6 @@ class AsyncSessionLifecycle:
         for entity in session.identity_map.values():
             if not self._stored.is_written(entity) and instance_state(entity) not in kept:
                 expunge_alone(session, entity)
-
-    def _expunge_each(self, entities: list[Any]) -> None:
-        for entity in entities:
-            if inspect(entity).session is self._session:  # A cascade may already have expunged the object.
-                self._session.expunge(entity)
 
     def end(self) -> None:
         """Close the session when the block ends. Objects that a rollback has expired get their former values back."""

@@ -5,6 +5,7 @@ if the block fails. `session.begin_nested()` is SQLAlchemy's own, and needs a sc
 """
 
 from collections.abc import Callable
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -12,11 +13,12 @@ from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import events_of, finish_close, list_states, parents_of
+from mesh_storage._adapters.sqlalchemy.object_state import is_edited
 from mesh_storage._mapping.detached_objects import CLOSED
 from mesh_storage._mapping.related_objects import Loaded, list_loaded
 from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
 from mesh_storage._mapping.session.outdated import OutdatedObjects
-from mesh_storage._mapping.session.refreshing import list_current_columns, list_stored_attributes, load_columns
+from mesh_storage._mapping.session.refreshing import expire_stored, list_current_columns, load_columns
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.session.writing import attach_restored
 from mesh_storage._mapping.snapshots import Scope
@@ -56,6 +58,8 @@ class AsyncNestedTransactions:
         """Whether the block has ended, so that the next `close` is the library's and not the application's."""
         self.to_reload: dict[Loaded, LoadFilter] = {}
         """The relationships that were loaded before the rollback of a savepoint, with their filters."""
+        self.postponed: list[Callable[[], object]] = []
+        """The events of a rollback whose listeners have yet to be called."""
 
     def begin_for_caller(self) -> SessionTransaction:
         """Begin the savepoint of `begin_nested()` at once, so that it also covers the writes of repositories."""
@@ -96,13 +100,13 @@ class AsyncNestedTransactions:
             self._by_depth[self._transaction.savepoints.depth] = nested
         self._outdated.enter_savepoint()
 
-    def release_savepoint(self) -> None:
+    def release_savepoint(self, is_callers: bool) -> None:  # noqa: FBT001 - it is called in a greenlet
         """Commit the nested transaction of the innermost savepoint, which calls its listeners and then flushes."""
         nested = self._by_depth.get(self._transaction.savepoints.depth)
         if nested is None or not nested.is_active:
             self._session.flush()
         else:
-            with self._tracker.flushing_only(self._tracker.find_silent_changes()):
+            with self._tracker.flushing_only(self._tracker.find_silent_changes(), is_explicit=is_callers):
                 nested.commit()
         self.leave_savepoint(None)
         self._stop_recording_reads()
@@ -118,12 +122,48 @@ class AsyncNestedTransactions:
             return
         # If the session has objects, the caller has used it again after closing it.
         is_closed = self._is_closing and not self._session.identity_map
-        nested.__exit__(None if error is None else type(error), error, None)
+        if error is None:
+            nested.__exit__(None, None, None)
+        else:
+            self.roll_back_with(partial(nested.__exit__, type(error), error, None))
         # The caller has closed the session inside a savepoint. The outermost one has now ended, so finish that close.
         if self._is_closing and not self._by_depth:
             self._is_closing = False
             if is_closed and not self._session.in_nested_transaction():
                 finish_close(self._session)
+
+    def roll_back_with(self, rollback: Callable[[], object]) -> None:
+        """Let SQLAlchemy roll back, but postpone the listeners that may run SQL until the server has rolled back too.
+
+        Otherwise, a listener that commits an audit row would also commit the writes of repositories.
+        """
+        events = events_of(self._session)
+        emit_end = events.after_transaction_end
+        emit_rollback = events.after_soft_rollback
+        if not emit_rollback and len(emit_end) == 1:  # That listener is the library's.
+            rollback()
+            return
+
+        def postpone_end(session: Session, ended: SessionTransaction) -> None:
+            self.leave_scope(ended)
+            self.postponed.append(partial(emit_end, session, ended))
+
+        def postpone_rollback(session: Session, ended: SessionTransaction) -> None:
+            self.postponed.append(partial(emit_rollback, session, ended))
+
+        events.after_transaction_end = postpone_end
+        events.after_soft_rollback = postpone_rollback
+        try:
+            rollback()
+        finally:
+            events.after_transaction_end = emit_end
+            events.after_soft_rollback = emit_rollback
+
+    def call_postponed(self) -> None:
+        postponed = self.postponed
+        self.postponed = []
+        for emit in postponed:
+            emit()
 
     def announce_begin(self) -> None:
         """Call the `after_begin` listeners again, because a rollback to a savepoint has undone their SQL."""
@@ -163,7 +203,7 @@ class AsyncNestedTransactions:
         self.to_reload |= find_filters(list_loaded(states))
         for state in states:
             if state.session is self._session and state.persistent:
-                self._session.expire(state.obj(), list_stored_attributes(state))
+                expire_stored(self._session, state)
         self._stop_recording_reads()
 
     def load_expired(self) -> None:
@@ -178,6 +218,8 @@ class AsyncNestedTransactions:
             self._outdated.reload_relationships(
                 {(state, link): chosen for (state, link), chosen in filters.items() if link.key not in state.dict}
             )
+            # A plain Session would load them only when they are next used, by which time a member may have moved.
+            self._outdated.relationships.update(state for state, _ in filters)
 
     def close_with(self, close: Callable[[], None]) -> None:
         """Detach all objects, but keep the writes of an open `savepoint()` block, which SQLAlchemy would roll back."""
@@ -213,8 +255,8 @@ class AsyncNestedTransactions:
         connection = self._transaction.connection
         # The close discards pending edits but keeps the flushed ones, so a commit would store only some of them.
         if connection.has_written and session.is_active:
-            is_edited = session.new or session.deleted or any(map(session.is_modified, session.dirty))
-            connection.has_lost_writes |= bool(is_edited or self._tracker.sweep())
+            has_edits = session.new or session.deleted or any(map(is_edited, session.dirty))
+            connection.has_lost_writes |= bool(has_edits or self._tracker.sweep())
         # The caller may go on editing the detached objects, and expect the commit to store that.
         if not self._transaction.options.read_only:
             self._outdated.mark_all_unverified()

@@ -1,6 +1,6 @@
 """Give a Session the rows that repositories have read or written with their own SQL."""
 
-from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Collection, Generator, Hashable, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import repeat
@@ -22,6 +22,7 @@ from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.models.inspection import LABELS
 
 type _State = InstanceState[Any]
 
@@ -79,6 +80,23 @@ class AsyncSessionRows:
         """Return the session's object for the row of a stored object, or None."""
         return self._session.identity_map.get(cast("Any", instance_state(entity).key))
 
+    def get_held(self, model: ModelInfo[Any], key: Sequence[Any]) -> Any:
+        """Return the session's object that has its primary key in exactly this form, or None."""
+        if not all(isinstance(part, Hashable) for part in key):
+            return None
+        return self._session.identity_map.get(model.mapper.identity_key_from_primary_key(tuple(key)))
+
+    def prefer_held(self, model: ModelInfo[Any], key: Sequence[Any], found: Any, *, is_refresh: bool) -> Any:
+        """Return the session's object for a key, instead of the second object that a query has built for its row.
+
+        After `add(Job(id=text))`, the session knows the job by that text, whereas the query returns a `UUID`.
+        """
+        held = self.get_held(model, key)
+        if held is None or found is None or held is found:
+            return found
+        self._copy_row(found, held, is_refresh=is_refresh)
+        return held
+
     def _copy_row(self, entity: Any, known: Any, *, is_refresh: bool) -> None:
         """Give the session's object `known` the values of `entity`, which was just built from the same row."""
         state = instance_state(known)
@@ -88,6 +106,8 @@ class AsyncSessionRows:
         is_refresh = is_refresh or state in self._outdated.columns
         if is_refresh:
             names |= list_unchanged_columns(state) & values.keys()
+        if LABELS in state.dict and state.dict[LABELS] == values.get(LABELS):  # The caller may hold this dict.
+            names.discard(LABELS)
         if names:
             with self._outdated.comparing_versions([state]):
                 for name in names:
@@ -120,7 +140,7 @@ class AsyncSessionRows:
         # Building an object takes time, so skip it if the row is as shown. That needs the types too, because 1 equals
         # True.
         shown = tuple(map(state.dict.get, model.columns, repeat(NO_VALUE)))
-        if rows and (model.documents or rows[0] != shown or [*map(type, rows[0])] != [*map(type, shown)]):
+        if rows and (not model.has_comparable_rows or rows[0] != shown or [*map(type, rows[0])] != [*map(type, shown)]):
             (current,) = model.build(rows)
             self._copy_row(current, entity, is_refresh=True)
         self._outdated.mark_current([state])

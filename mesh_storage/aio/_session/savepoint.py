@@ -33,7 +33,7 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
     # savepoint, and releasing the new savepoint would release them too.
     session = session_of(transaction) if outer else transaction.session
     if session is not None:
-        await transaction.in_session(session.flush)
+        await transaction.in_session(session.flusher.flush_all, is_callers)
         if outer or events_of(session).after_begin:  # Those listeners must run outside the savepoint.
             await transaction.in_session(session.connection)
     name = b"mesh_storage_%d" % outer
@@ -55,7 +55,7 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
         transaction.check_open()  # In a forked child, the savepoint belongs to the parent process.
         _check_not_aborted(transaction)
         if transaction.session is not None:
-            await transaction.in_session(transaction.session.nested_transactions.release_savepoint)
+            await transaction.in_session(transaction.session.nested_transactions.release_savepoint, is_callers)
     except BaseException as error:
         transaction.savepoints.pin()
         has_written = connection.pending_writes > pending_writes or connection.session_writes > session_writes
@@ -72,16 +72,22 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
                 restored if is_callers else [], has_written=has_written
             )
         await listeners.repeat_if_undone()
-        # The caller may catch the error and read its objects, which under asyncio cannot load what was expired.
-        if transaction.session is not None and transaction.failure is None and isinstance(error, Exception):
-            with suppress(MeshStorageError):  # The next call reports that the transaction has failed.
-                await transaction.in_session(transaction.session.nested_transactions.load_expired)
+        if isinstance(error, Exception):
+            await _load_expired(transaction)
+        await transaction.call_rollback_listeners()
         raise
     finally:
         EDITING.set(editing)
     transaction.objects.scopes.keep(scope)
     transaction.savepoints.leave(outer)
     await transaction.perform(_end, transaction, "release_savepoint", name, b"RELEASE " + name)
+
+
+async def _load_expired(transaction: AsyncTransaction) -> None:
+    """Keep the objects readable for a caller that catches the error. Under asyncio, they cannot load anything."""
+    if transaction.session is not None and transaction.failure is None:
+        with suppress(MeshStorageError):  # The next call reports that the transaction has failed.
+            await transaction.in_session(transaction.session.nested_transactions.load_expired)
 
 
 def _check_not_aborted(transaction: AsyncTransaction) -> None:

@@ -7,16 +7,17 @@ Session methods are synchronous. Under asyncio they run in SQLAlchemy's greenlet
 `call_back`).
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Self, cast
 
 import sqlalchemy
 from sqlalchemy import event
-from sqlalchemy.exc import MissingGreenlet
+from sqlalchemy.exc import MissingGreenlet, ResourceClosedError
 from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.util import object_state
 
 from mesh_storage._adapters.sqlalchemy import (
     STATE,
@@ -26,17 +27,20 @@ from mesh_storage._adapters.sqlalchemy import (
     expunge_alone,
     find_own_events,
     is_clean,
+    is_in_ended_block,
 )
+from mesh_storage._adapters.sqlalchemy.flush import get_modified, get_new
 from mesh_storage._adapters.sqlalchemy.object_state import undelete
 from mesh_storage._mapping.allowlist import WRITES
 from mesh_storage._mapping.detached_objects import ARGUMENT, REJECTED
 from mesh_storage._mapping.edit_listeners import watch_edits
-from mesh_storage._mapping.related_objects import LoadedRelationships, list_cascade
+from mesh_storage._mapping.related_objects import LoadedRelationships
 from mesh_storage._mapping.session import writing
 from mesh_storage._mapping.session.arguments import hiding_omitted, list_doubtful
-from mesh_storage._mapping.session.bulk import check_bulk_labels, check_bulk_statement
+from mesh_storage._mapping.session.assignments import Assignments
+from mesh_storage._mapping.session.bulk import check_bulk_versions, rename_labels
 from mesh_storage._mapping.session.cascades import reload_cascades
-from mesh_storage._mapping.session.conflicts import check_row, list_read_values, lock_rows
+from mesh_storage._mapping.session.conflicts import check_flush, check_row, list_read_values, lock_rows
 from mesh_storage._mapping.session.load_filters import has_filters
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.session.queries import SessionQueries
@@ -71,10 +75,11 @@ def keeping_versions(transaction: AsyncTransaction) -> AbstractContextManager[No
     return session_of(transaction).outdated.keeping_versions()
 
 
-def _list_merged(entity: Any) -> list[_State]:
-    """Return an object and those that the `merge` cascade reaches from it."""
-    state = instance_state(entity)
-    return [state, *(member for _, _, member, _ in state.mapper.cascade_iterator("merge", state))]
+def _list_merged(entities: Iterable[Any]) -> list[_State]:
+    """Return objects and those that the `merge` cascade reaches from them."""
+    states = [object_state(entity) for entity in entities]
+    cascades = (state.mapper.cascade_iterator("merge", state) for state in states)
+    return [*states, *(member for cascade in cascades for _, _, member, _ in cascade)]
 
 
 class _Block:
@@ -83,20 +88,31 @@ class _Block:
     nested = False
     is_active = True
 
-    def __init__(self, session: Session, with_earlier_work: AsyncTransaction | None) -> None:
+    def __init__(self, session: AsyncJoinedSession, transaction: AsyncTransaction, *, has_earlier_work: bool) -> None:
         self.session = session
-        self._with_earlier_work = with_earlier_work
+        self._transaction = transaction
+        self._has_earlier_work = has_earlier_work
+        self._begun = session.get_transaction()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._begun, name)
 
     def commit(self) -> None:
-        self.is_active = False
+        self._check_active()
         self.session.commit()
+        self.is_active = False
 
     def rollback(self) -> None:
+        self._check_active()
         self.is_active = False
         self.session.rollback()
-        if self._with_earlier_work is not None:  # The caller may think that only the block was rolled back.
+        if self._has_earlier_work:  # The caller may think that only the block was rolled back.
             message = "a session.begin() block also rolled back the work before it; use savepoint()"
-            self._with_earlier_work.fail(MeshStorageError(message))
+            self._transaction.fail(MeshStorageError(message))
+
+    def _check_active(self) -> None:
+        if not self.is_active:
+            raise ResourceClosedError("This transaction is closed")
 
     def __enter__(self) -> Self:
         return self
@@ -104,10 +120,18 @@ class _Block:
     def __exit__(self, kind: object, *_: object) -> None:
         if not self.is_active:  # The caller has committed or rolled back inside the block.
             return
-        if kind is None:
-            self.commit()
-        else:
+        if kind is not None:
             self.rollback()
+            return
+        try:
+            self.commit()
+        except Exception as error:
+            # If the work may be stored, a rollback would let the rest of the unit of work report that it is not.
+            failure = self._transaction.failure
+            is_unstored = failure is None or failure.committed == "no"
+            if is_unstored and not self.session.lifecycle.is_listener_at_fault(error):
+                self.rollback()
+            raise
 
 
 class AsyncJoinedSession(HookedSession):
@@ -169,6 +193,8 @@ class AsyncJoinedSession(HookedSession):
             for name in find_own_events(self, SESSION_EVENTS):
                 if call in SESSION_EVENTS[name]:
                     yield f"{name} session listener"
+            if is_in_ended_block(self):  # SQLAlchemy has to refuse the call before it writes anything.
+                yield "begin_nested() block that has ended"
         if connection.is_shared and connection.sqlalchemy.get_execution_options().get("schema_translate_map"):
             yield "schema_translate_map"
         if getattr(self, "execution_options", None):
@@ -198,8 +224,7 @@ class AsyncJoinedSession(HookedSession):
         self._joined.savepoints.check_none_open()
         has_work = self._joined.connection.has_written or self.flusher.has_pending_changes()
         autobegin(self)
-        with_earlier_work = self._joined if has_work else None
-        return cast("SessionTransaction", _Block(self, with_earlier_work))
+        return cast("SessionTransaction", _Block(self, self._joined, has_earlier_work=has_work))
 
     def _close_with(self, close: Callable[[], None]) -> None:
         self.nested_transactions.close_with(close)
@@ -216,7 +241,8 @@ class AsyncJoinedSession(HookedSession):
     def _execute_statement(self, executed: ORMExecuteState) -> Any:
         self.json_tracker.expect_query(executed)
         if executed.parameters and not executed.is_select:
-            check_bulk_statement(executed)
+            rename_labels(executed)
+            check_bulk_versions(executed)
         return self.queries.execute(executed)
 
     def _is_current(self, state: _State) -> bool:
@@ -230,7 +256,7 @@ class AsyncJoinedSession(HookedSession):
         return True
 
     def _wrap_autoflush(self) -> AbstractContextManager[None]:
-        return self.json_tracker.wrap_autoflush(self.flusher.list_derived_columns)
+        return self.json_tracker.wrap_autoflush(self.flusher)
 
     def _flush_plain_rows(self) -> bool:
         return self.flusher.flush_plain_rows()
@@ -242,24 +268,34 @@ class AsyncJoinedSession(HookedSession):
         """
         if self.json_tracker.has_documents:
             self.json_tracker.flag_ahead_of_flush()
-        if not is_clean(self):
-            self.flusher.flush_changes(objects)
-        else:
+        if (
+            is_clean(self) or self.outdated.is_flushing
+        ):  # SQLAlchemy does nothing, or refuses a listener's nested flush.
             super().flush(objects)
+        else:
+            self.flusher.flush_changes(objects)
+        sharing = self.json_tracker.sharing
+        if sharing.inserted and self.json_tracker.is_flush_explicit:
+            sharing.copy_borrowed(sharing.inserted)
 
-    def write(self, entities: Sequence[Any]) -> list[Any]:
+    def write(self, entities: Sequence[Any], assignments: Mapping[_State, Assignments] | None = None) -> list[Any]:
         """Attach and flush objects, and return the session's object for each, with its generated values."""
         objects = self._joined.objects
         related = [LoadedRelationships(entity) for entity in entities]
         inserted = {state for state in map(instance_state, entities) if state.key is None}
+        pending = {*get_new(self), *get_modified(self)}
         # If the session already has an object for a row, that one receives the changes, and is written instead.
-        copies, stored = self._attach(entities)
+        copies, stored = self._attach(entities, assignments or {})
         own_of = {id(copy): own for copy, own in copies}
         joined = [own_of.get(id(entity), entity) for entity in entities]
-        self.flusher.flush_with(joined)
+        self.flusher.flush_written(joined, pending.difference(map(instance_state, joined)))
         writing.load_generated(self, [entity for entity in joined if entity in self], inserted)
         for entity in joined:
             self.json_tracker.track(entity)
+        if (
+            self.json_tracker.sharing.borrowed
+        ):  # A query may have flushed the object, so that this call had nothing to do.
+            self.json_tracker.sharing.copy_assigned(map(instance_state, joined))
         if stored and objects.is_callers:  # These objects were read elsewhere, so the next query has to refresh them.
             self.outdated.mark_outdated(stored)
         self._release_duplicates(copies)
@@ -269,15 +305,16 @@ class AsyncJoinedSession(HookedSession):
                 self.expire(loaded.entity, [relationship.key for relationship in untrue])
         return joined
 
-    def _attach(self, entities: Sequence[Any]) -> writing.Attached:
+    def _attach(self, entities: Sequence[Any], assignments: Mapping[_State, Assignments]) -> writing.Attached:
         linked = writing.list_linked_by_backrefs(self, entities)
         if not linked and all(instance_state(entity).persistent for entity in entities):
             return [], []
         # Concurrent direct calls may share an unchanged parent, so it stays outside. That is not possible with a
         # listener, which may edit the parent.
         is_plain_call = not self._joined.objects.is_callers and not any(self._joined.pool.sessions.by_call[WRITES])
+        scopes = self._joined.objects.scopes
         with self.no_autoflush:
-            return writing.attach(self, self._joined.objects.scopes, [*entities, *linked], skips_parents=is_plain_call)
+            return writing.attach(self, scopes, [*entities, *linked], assignments, skips_parents=is_plain_call)
 
     def check_outside_objects(self, states: list[_State]) -> None:
         """Raise `ConflictError` if a column that the caller has changed differs from its last read or write."""
@@ -297,7 +334,7 @@ class AsyncJoinedSession(HookedSession):
         if detached is not None and hasattr(instance, STATE):
             _, *related = writing.traverse(self, [instance_state(instance)])
             if any(state in detached and self.session_rows.get_known(state.obj()) is not None for state in related):
-                copies, _ = self._attach([instance])
+                copies, _ = self._attach([instance], {})
                 self._release_duplicates(copies)
                 return
         super().add(instance, *args, **kwargs)
@@ -311,7 +348,17 @@ class AsyncJoinedSession(HookedSession):
 
     def merge[T](self, instance: T, *, load: bool = True, **options: Any) -> T:
         """Merge an object, but copy its JSON values. SQLAlchemy would share them with the merged object."""
-        given = _list_merged(instance)
+        merge = partial(super().merge, instance, load=load, **options)
+        (merged,) = self._merge_with(lambda: [merge()], [instance], load=load)
+        return merged
+
+    def merge_all[T](self, instances: Iterable[T], *, load: bool = True, **options: Any) -> Sequence[T]:
+        """Like `merge`, which SQLAlchemy's method does not call."""
+        entities = [*instances]
+        return self._merge_with(partial(super().merge_all, entities, load=load, **options), entities, load=load)
+
+    def _merge_with[T](self, merge: Callable[[], Sequence[T]], entities: list[T], *, load: bool) -> Sequence[T]:
+        given = _list_merged(entities)
         objects = self._joined.objects
         outside = [state for state in given if state.session is not self]
         if load:
@@ -322,7 +369,7 @@ class AsyncJoinedSession(HookedSession):
             known = (entity for entity in map(self.identity_map.get, keys) if entity is not None)
             self.outdated.refresh({*map(instance_state, known)})
         with hiding_omitted(outside if load else ()):
-            merged = super().merge(instance, load=load, **options)
+            merged = merge()
         shared = {id(value) for state in outside for value in state.dict.values()}
         for state in _list_merged(merged):
             copy_shared_documents(state, shared)
@@ -383,33 +430,31 @@ class AsyncJoinedSession(HookedSession):
             reload_cascades(self, self.outdated, outside, only_outdated=False)
         # The same applies to children that were loaded before the last commit.
         if self.outdated.relationships:
-            if any(state.modified for state in list_cascade(states)):
-                self.flusher.autoflush_with(())  # The caller may have moved a child, which the reload has to see.
             reload_cascades(self, self.outdated, states, only_outdated=True)
+        # After a rollback, an object shows only its key. Once its row is gone, it could never load its other columns.
+        if self.is_active:
+            self.outdated.refresh_columns({state for state in states if state.expired})
         return entities
 
-    def bulk_insert_mappings(self, mapper: Any, mappings: Iterable[dict[str, Any]], *args: Any, **kwargs: Any) -> None:
-        """Check the rows and insert them. SQLAlchemy has no event for this method."""
-        rows = list(mappings)
-        check_bulk_labels(mapper, rows)
-        super().bulk_insert_mappings(mapper, rows, *args, **kwargs)
-
-    def bulk_update_mappings(self, mapper: Any, mappings: Iterable[dict[str, Any]]) -> None:
-        """Check the rows and update them. SQLAlchemy has no event for this method."""
-        rows = list(mappings)
-        check_bulk_labels(mapper, rows)
-        super().bulk_update_mappings(mapper, rows)
+    def bulk_save_objects(self, objects: Iterable[object], *args: Any, **kwargs: Any) -> None:
+        """Compare the outdated objects with their rows before the write, after which they would conflict with it."""
+        entities = [*objects]
+        unverified = [
+            entity for entity in entities if entity in self and instance_state(entity) in self.outdated.unverified
+        ]
+        if unverified:
+            check_flush(self, self.outdated, unverified, [])
+            # With `update_changed_only=False`, SQLAlchemy writes the other columns too.
+            self.outdated.refresh_keeping_versions({instance_state(entity) for entity in unverified})
+        super().bulk_save_objects(entities, *args, **kwargs)
 
     def commit(self) -> None:
         """Commit the whole unit of work, including changes made through repositories."""
-        self._joined.commits.check_allowed(by_session=True)
-        commit_unit = self._commit_unit or partial(commit, self._joined)
-        call_back(commit_unit())
+        self.lifecycle.commit_for_session(self._commit_unit or partial(commit, self._joined))
 
     def rollback(self) -> None:
         """Roll back the whole unit of work, including changes made through repositories."""
-        self._joined.savepoints.check_none_open()
-        call_back(self._joined.rollback())  # type: ignore[func-returns-value, unused-ignore]
+        self.lifecycle.roll_back_for_session()
 
     def track_attached(self, entity: Any) -> None:
         """Start to track a detached object that has joined the session."""
@@ -446,6 +491,9 @@ class AsyncJoinedSession(HookedSession):
         return self._connect(needs_await=clause is not None and "bind" not in keywords)
 
     def _connect(self, *, needs_await: bool = False) -> sqlalchemy.Connection:
+        if not self.is_active and self.lifecycle.awaits_rollback():
+            self.lifecycle.check_not_rolling_back()
+            return cast("sqlalchemy.Connection", self._joined.pool.offline_engine)  # SQLAlchemy raises its own error.
         try:
             connection = call_back(self._joined.perform(self._joined.share))
         except MissingGreenlet:  # Under asyncio, callers ask for the dialect without `await`.
@@ -473,7 +521,7 @@ def _after_load(session: AsyncJoinedSession, state: _State) -> None:
 
 @event.listens_for(AsyncJoinedSession, "pending_to_persistent")
 def _after_insert(session: AsyncJoinedSession, entity: Any) -> None:
-    session.json_tracker.track_written(entity)
+    session.flusher.track_inserted(entity)
 
 
 @event.listens_for(AsyncJoinedSession, "deleted_to_persistent")

@@ -43,15 +43,18 @@ def test_edit_of_another_column_keeps_both_changes(storage, raw):
     assert raw.execute("SELECT title, data FROM reports").fetchall() == [("theirs", {"mine": 1})]
 
 
-@pytest.mark.parametrize("is_literal", [False, True])
-def test_equal_assignment_conflicts_only_if_it_comes_from_the_read(storage, raw, is_literal):
+ASSIGNMENTS = {"shown": lambda name: name, "converted": str.lower, "literal": lambda _: "former"}
+
+
+@pytest.mark.parametrize("assignment", ASSIGNMENTS)
+def test_equal_assignment_after_a_commit_conflicts_with_another_writer(storage, raw, assignment):
     raw.execute("UPDATE sites SET name = 'former'")
-    with suppress(*[ConflictError] * (not is_literal)), storage.begin() as uow:
+    with pytest.raises(ConflictError, match=r"Site\.name"), storage.begin() as uow:
         site = uow.repository(Site).get(1)
         uow.commit()
         raw.execute("UPDATE sites SET name = 'theirs'")
-        site.name = "former" if is_literal else site.name
-    assert storage.repository(Site).get(1).name == ("former" if is_literal else "theirs")
+        site.name = ASSIGNMENTS[assignment](site.name)
+    assert storage.repository(Site).get(1).name == "theirs"
 
 
 def test_value_that_the_server_has_normalized_is_no_conflict(storage):

@@ -91,11 +91,12 @@ def test_collection_stays_readable_without_its_deleted_member(storage):
     assert list_ids(rack.units) == [2]
 
 
-def test_value_from_before_the_last_commit_can_be_assigned_again(storage, raw):
+def test_value_from_before_the_last_commit_can_be_assigned_after_another_read(storage, raw):
     with storage.begin() as uow:
         site = uow.repository(Site).get(1)
         uow.commit()
         raw.execute("UPDATE sites SET name = 'theirs'")
+        assert uow.repository(Site).get(1) is site
         site.name = ""
     assert raw.execute("SELECT name FROM sites WHERE id = 1").fetchall() == [("",)]
 
