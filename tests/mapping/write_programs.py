@@ -15,6 +15,7 @@ import pytest
 import sqlalchemy as sa
 from psycopg import sql
 from sqlalchemy import orm
+from sqlalchemy.orm.exc import FlushError
 from sqlalchemy.orm.collections import InstrumentedList
 
 from mesh_storage import AlreadyExistsError, MeshStorageError, Node
@@ -642,6 +643,8 @@ def find_differences(world, precompiled, flushed):
             may_expire = position in flushed.maybe_expired or name in filled_early[one["(model)"]]
             is_linked_early = name.startswith("parent_") and "transient" in one["(status)"]
             is_accepted = (may_expire or is_linked_early) and name not in other
+            # To order a deletion, SQLAlchemy's flush looks up the parent in the session, and leaves it on the object.
+            is_accepted |= "deleted" in one["(status)"] and name not in one and name in ("parent", "mesh")
             if not is_accepted and one.get(name) != other.get(name):
                 yield f"#{position}.{name}: {one.get(name, 'unloaded')} != {other.get(name, 'unloaded')}"
     for table, rows in (precompiled.rows or {}).items():
@@ -660,7 +663,10 @@ def compare_runs(seed, world, storage, admin):
     for one, other in zip(precompiled, flushed, strict=False):
         report.append(f"{one.step} {' '.join(map(str, one.arguments))} -> {one.outcome}")
         differences = [*find_differences(world, one, other)]
-        if world.has_tree and one.error and differences and all(text.startswith("#") for text in differences):
+        # SQLAlchemy notices a row that a trigger has skipped only after it has filled in the other new objects.
+        is_skipped = isinstance(getattr(other.error, "__cause__", None), FlushError)
+        is_partial = (world.has_tree or is_skipped) and one.error
+        if is_partial and differences and all(text.startswith("#") for text in differences):
             break  # Chance has decided which objects the flush wrote before it failed.
         if differences:
             report += ["Precompiled != flushed:", *differences, f"Errors: {one.error!r}, {other.error!r}"]

@@ -545,6 +545,8 @@ class Generator:
         if source == target or source in self.outdated_json or self.chance.random() < 0.3:
             source = None
         number = next(self.numbers) if self.chance.random() < 0.3 else None
+        # An edit of an assigned value that two rows then share looks like a loop that reuses one dict.
+        self.may_be_refused |= bool(source and number and source[0] == target[0])
         yield "share", target, source, self.chance.choice(["whole", "whole", "nested"]), number
 
     def choose_edit_document(self):

@@ -92,7 +92,11 @@ async def _load_expired(transaction: AsyncTransaction) -> None:
 
 def _check_not_aborted(transaction: AsyncTransaction) -> None:
     """Raise if the block has caught the error of a statement, so that the savepoint is rolled back."""
-    if transaction.failure is not None and transaction.connection.pgconn.transaction_status == ABORTED:
+    if transaction.failure is None:
+        return
+    # After a failed flush, SQLAlchemy has rolled back to its own savepoint, so the server no longer shows the error.
+    has_failed_flush = transaction.session is not None and not transaction.session.is_active
+    if has_failed_flush or transaction.connection.pgconn.transaction_status == ABORTED:
         raise failed_before(transaction.failure) from transaction.failure
 
 

@@ -326,3 +326,13 @@ def test_flush_in_a_flush_listener_is_refused(in_session):
         with pytest.raises(InvalidRequestError, match="already flushing"):
             session.flush()
         session.rollback()
+
+
+def test_savepoint_that_has_caught_its_failed_flush_is_rolled_back(storage, read):
+    with storage.begin() as uow:
+        uow.session.add(Role(id=3, name="guest"))
+        with pytest.raises(MeshStorageError, match="aborted"), uow.savepoint():
+            uow.session.add(Host(id=101, roles=[Role(id=4, name="lost")]))
+            with pytest.raises(IntegrityError):
+                uow.session.flush()
+    assert read("SELECT id FROM roles ORDER BY id") == [1, 2, 3]
