@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from dataclasses import asdict, dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -51,7 +52,8 @@ class BatchRunner:
 
     def run_plain(self, batch: Batch) -> dict[str, Record]:
         """Return the records of a plain Session, which are reused because they do not depend on the library."""
-        key = hashlib.sha256(f"{self._environment}{batch}".encode()).hexdigest()
+        today = time.strftime("%F")  # Some tests store the current date.
+        key = hashlib.sha256(f"{self._environment}{today}{batch}".encode()).hexdigest()
         cached = self._home / "plain" / f"{key}.json"
         if cached.exists():
             return read_records(cached)

@@ -28,7 +28,7 @@ def describe_rows(connection: PGconn) -> Rows | None:
     text = result.get_value(0, 0)
     assert text is not None
     rows: Rows = json.loads(_VARYING.sub("*", text.decode()))
-    return rows
+    return {table: sorted(lines) for table, lines in rows.items()}  # The server has sorted them by their UUIDs.
 
 
 def describe_objects(session: Session) -> Objects:
