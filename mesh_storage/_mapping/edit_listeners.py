@@ -83,7 +83,7 @@ def _before_edit(state: _State, column: str | None = None, value: Any = None) ->
 
 def _before_assignment(name: str, state: _State, value: Any, former: Any, *_: object) -> None:
     if former.__class__ is TrackedLabels and former is not value:
-        former.node = None  # The caller may go on to change its former labels, for example to find the removed ones.
+        former.node = None  # The caller may still change its former labels, for example to find the removed ones.
     if state.session_id is not None:
         return
     # Constructors make most assignments. Their objects are neither stored nor watched, and only a retry restores them.

@@ -15,8 +15,8 @@ import pytest
 import sqlalchemy as sa
 from psycopg import sql
 from sqlalchemy import orm
-from sqlalchemy.orm.exc import FlushError
 from sqlalchemy.orm.collections import InstrumentedList
+from sqlalchemy.orm.exc import FlushError
 
 from mesh_storage import AlreadyExistsError, MeshStorageError, Node
 from tests.mapping.write_models import (

@@ -25,7 +25,7 @@ from mesh_storage._mapping.write_values import find_differences, preparer_of
 
 
 class Assignments(NamedTuple):
-    """What the caller has assigned to an object outside the session."""
+    """The caller's assignments to an object outside the session."""
 
     row: Mapping[str, Any]
     """The stored values of all assigned columns."""

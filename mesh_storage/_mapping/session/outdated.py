@@ -162,7 +162,7 @@ class OutdatedObjects:
                 self.flagged[state, name] = read
 
     def remember_removed(self, loaded: Loaded, members: Iterable[Any]) -> None:
-        """Keep what a collection's history does not show, so that a flush can tell whether it was replaced."""
+        """Record removals that a collection's history may hide, so that a flush can tell whether it was replaced."""
         state, link = loaded
         if state in self.relationships and link.key in state.dict:
             self.removed.setdefault(loaded, set()).update(id(member) for member in members)

@@ -80,7 +80,7 @@ class SharedValues:
         """Raise if a borrowed container has changed, and it is unclear for which of two objects.
 
         A loop may change one dict and assign it to each object, which must not rewrite the first one's row. Or a new
-        object may have borrowed a part that the caller had put into another value, and goes on changing there.
+        object may have borrowed a part that the caller had put into another value, and still changes there.
         """
         list_changed = cache(self._list_changed_containers)
         for state, name in _list_attributes(states):

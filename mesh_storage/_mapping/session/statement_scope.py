@@ -21,7 +21,7 @@ from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, S
 
 
 class Catalog(Protocol):
-    """What the server knows about some tables, and their models do not tell. See `aio/_session/flusher.py`."""
+    """The facts about tables that only the server knows, not their models. See `aio/_session/flusher.py`."""
 
     def list_derived_columns(self, tables: frozenset[str]) -> frozenset[str] | None: ...
     def has_view(self, tables: frozenset[str]) -> bool: ...
