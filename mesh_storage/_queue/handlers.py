@@ -15,7 +15,7 @@ from mesh_storage._mapping.pagination import MAX_ROWS
 from mesh_storage._mapping.retried_values import RetriedValues
 from mesh_storage._queue.types import MAX_ATTEMPTS, CheckedReceivers, Delivery, check_receivers, get_message_id
 from mesh_storage._util.arguments import CENTURY_S, MAX_POLL_S, Duration, check_duration, check_seconds
-from mesh_storage.errors import InvalidInputError
+from mesh_storage.errors import InvalidInputError, MeshStorageError
 
 logger = logging.getLogger("mesh_storage")
 
@@ -111,6 +111,20 @@ def find_raise_location(error: Exception) -> str:
         if frame.filename == first.filename or frame.filename.startswith(handler_directory):
             last = frame
     return f"{last.filename}:{last.lineno}"
+
+
+def find_own_message(error: Exception) -> str | None:
+    """Return the message of an error that this library has raised. That of any other error may contain a secret."""
+    frames = traceback.extract_tb(error.__traceback__)
+    is_own = isinstance(error, MeshStorageError) and bool(frames) and frames[-1].filename.startswith(_PACKAGE)
+    return str(error) if is_own else None
+
+
+def describe_failure(error: Exception) -> str:
+    """Return the class and the location of an error, and its message if that can be logged."""
+    description = f"{type(error).__name__} at {find_raise_location(error)}"
+    message = find_own_message(error)
+    return description if message is None else f"{description} ({message})"
 
 
 def log_failed(delivery: Delivery, error: Exception, *, is_dead: bool) -> None:

@@ -1,10 +1,11 @@
 """The `with` block of a unit of work, which acquires a transaction from the pool and always releases it."""
 
 import logging
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from types import TracebackType
-from typing import NoReturn, Self
+from typing import Any, NoReturn, Self
 
 from sqlalchemy.exc import PendingRollbackError
 
@@ -36,6 +37,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     calls_handler = False
     """Whether this unit of work is passed to `handler`, unlike those in which a consumer claims deliveries."""
     _outer: AsyncUnitOfWorkContext | None = None
+    _spans_threads = False
+    """Whether the block's code moves between threads, as that of a sync request does."""
     transaction_class = AsyncTransaction
     """The class of a lazy transaction."""
     is_observed = True
@@ -56,7 +59,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         self.reader: AsyncReplicaReader | None = None
         """The replica selector, if the caller asked to read from a replica."""
         self.handler: object = None
-        """The consumer's handler, if this unit of work belongs to `consume`."""
+        """The handler of the delivery or the web request to which this unit of work belongs, if any."""
         self.owner: object = None
         """The task or thread that made this the value of `OPEN_UNIT`, until the block ends."""
         self._is_open = False
@@ -102,7 +105,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                 transaction.objects.hand_to_attempt(partial(_is_running, self.owner), is_redelivered=self.calls_handler)
             else:
                 transaction.objects.hand_to_caller(may_write=True)
-            self._outer = outer if outer is not None and outer is not self and outer.owner == self.owner else None
+            self._outer = outer if outer is not None and outer is not self and outer.is_owned_by(self.owner) else None
             OPEN_UNIT.set(self)
             EDITING.set(transaction.objects)
         return self._uow
@@ -146,6 +149,16 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         self._commits = False
         return self
 
+    def serve_request(self, handler: object, admit: Callable[[TransactionOptions], Any], *, in_threads: bool) -> None:
+        """Make this the unit of work of a web request, before the block begins."""
+        self.handler = handler
+        self._options = self._options._replace(admit=admit)
+        self._spans_threads = in_threads
+
+    def is_owned_by(self, caller: object) -> bool:
+        """Return whether the block is open, and a task or thread that has inherited its context is running its code."""
+        return self.owner is not None and (self._spans_threads or self.owner == caller)
+
     def shorten_timeout(self, seconds: float) -> None:
         """Deduct time that the caller has waited before the block."""
         if self._options.timeout is not None:
@@ -160,7 +173,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         """Warn if the owner of this unit of work bypasses it, unless that may only be reading."""
         if self._outer is not None:
             self._outer.note_direct_write(pool)
-        if pool is not self._pool or self.owner != current_owner():
+        if pool is not self._pool or not self.is_owned_by(current_owner()):
             return
         is_writing = self._has_changes() or (self.is_callers and self._commits)
         if is_writing and is_first_report("direct_write", site := find_call_site()):

@@ -1,23 +1,20 @@
-"""The dependency that gives a request a unit of work."""
+"""The FastAPI dependency that gives a request a unit of work, and its overrides."""
 
-import asyncio
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AsyncExitStack, ExitStack
-from dataclasses import dataclass
-from functools import partial
-from typing import Any, TypedDict, Unpack
-from weakref import WeakKeyDictionary
+from dataclasses import asdict
+from typing import Annotated, Any, TypedDict, Unpack
+from weakref import WeakValueDictionary
 
-import anyio
-from anyio import to_thread
-from anyio.lowlevel import RunVar
 from fastapi import params
 from fastapi.requests import HTTPConnection
 
-from mesh_storage._postgres.transaction.options import Durability, Isolation
-from mesh_storage._util.arguments import Duration
-from mesh_storage.fastapi._storages import Storage, get_pool, get_storage
-from mesh_storage.sync.storage import MeshStorage
+from mesh_storage._postgres.replication import ReplicaRequirements
+from mesh_storage._postgres.transaction.options import Durability, Isolation, TransactionOptions
+from mesh_storage._util.arguments import YEAR_S, Duration, check_seconds
+from mesh_storage.fastapi._request_units import UnitOptions, provide_unit
+from mesh_storage.fastapi._storages import LIFESPAN_STORAGES, Storage, find_storage, get_pool, get_storage
+
+_dependencies = WeakValueDictionary[tuple[Storage | None, UnitOptions], params.Depends]()
 
 
 class Options(TypedDict, total=False):
@@ -36,8 +33,10 @@ def unit_of_work(storage: Storage | None = None, **options: Unpack[Options]) -> 
     """Return a dependency for `Annotated[UnitOfWork, ...]` or `Annotated[AsyncUnitOfWork, ...]`.
 
     The unit of work is committed before the response is sent, or rolled back if the handler raises. In one request, all
-    dependencies with the same storage and options share it. With a sync storage, surplus requests wait in the event
-    loop instead of in threads.
+    dependencies with the same storage and options share it.
+
+    The result is a key for `app.dependency_overrides`, and equal arguments give the same key. An override of
+    `get_storage` replaces the storage of the `lifespan`, even if you have passed that storage here.
 
     Args:
         storage: A sync or async storage, which may be lazy. By default, the one that `get_storage` returns.
@@ -48,86 +47,62 @@ def unit_of_work(storage: Storage | None = None, **options: Unpack[Options]) -> 
     """
     if storage is not None:
         get_pool(storage)
-        storage.begin(**options)  # This validates the options, and does not connect.
-    opener = _Opener(storage, tuple(sorted(options.items())))
-    plain = params.Depends(opener, scope="function")  # With the default scope, the response would precede the commit.
+    key = (storage, _check_options(options))
+    return _dependencies.setdefault(key, _create_dependency(_create_opener(*key)))
 
+
+def _check_options(given: Options) -> UnitOptions:
+    values: dict[str, Any] = asdict(UnitOptions()) | given
+    if values["timeout"] is not None:
+        values["timeout"] = check_seconds("timeout", values["timeout"], YEAR_S)
+    transaction = TransactionOptions(
+        values["read_only"], values["isolation"], values["durability"], position=values["position"]
+    )
+    transaction.check()
+    if values["replica"] is not False or values["max_lag"] is not None:
+        requirements = ReplicaRequirements(values["replica"], None, values["max_lag"])
+        requirements.check(transaction)
+        if values["max_lag"] is not None:
+            values["max_lag"] = requirements.max_age
+    return UnitOptions(**values)
+
+
+def _create_opener(given: Storage | None, options: UnitOptions) -> Callable[..., AsyncGenerator[object]]:
+    # The scope keeps FastAPI from caching the None of `find_storage` as the result of `get_storage`.
+    source = params.Depends(get_storage) if given is None else params.Depends(find_storage, scope="function")
+
+    async def open_unit(connection: HTTPConnection, found: Annotated[Any, source]) -> AsyncGenerator[object]:
+        storage = found
+        if given is not None and (found is None or not _is_of_lifespan(given, connection)):
+            storage = given
+        async with provide_unit(connection, storage, options) as uow:
+            yield uow
+
+    return open_unit
+
+
+def _is_of_lifespan(storage: Storage, connection: HTTPConnection) -> bool:
+    """Return whether `get_storage` stands for this storage, and not for that of another database."""
+    if (started := getattr(connection.app.state, "mesh_storage", None)) is not None:
+        return started is storage
+    return storage in LIFESPAN_STORAGES  # A test that overrides the storage often skips the lifespan.
+
+
+def _create_dependency(opener: Callable[..., AsyncGenerator[object]]) -> params.Depends:
     class Dependency(params.Depends):
-        async def __call__(self, uow: Any = plain) -> Any:
-            """Keep the scope if the application wraps this object in `Depends`, as it would wrap a function."""
+        """Depends on itself, so FastAPI looks up its override whether or not the application wraps it in `Depends`."""
+
+        def __init__(self) -> None:
+            super().__init__(self, scope="function")
+
+        def __eq__(self, other: object) -> bool:
+            return other is self
+
+        def __hash__(self) -> int:
+            return id(self)
+
+        # With the default scope, the response would precede the commit.
+        async def __call__(self, uow: Annotated[object, params.Depends(opener, scope="function")]) -> object:
             return uow
 
-    return Dependency(opener, scope="function")
-
-
-@dataclass(frozen=True)
-class _Opener:
-    """Opens a unit of work. FastAPI calls only one of several equal dependencies in a request."""
-
-    storage: Storage | None
-    options: tuple[tuple[str, Any], ...]
-
-    async def __call__(self, connection: HTTPConnection) -> AsyncGenerator[object]:
-        storage = self.storage or await get_storage(connection)
-        if not isinstance(storage, MeshStorage):
-            async with storage.begin(**dict(self.options)) as uow:
-                yield uow
-            return
-        block = ExitStack()
-        leave: Callable[..., bool | None] = block.__exit__
-        async with AsyncExitStack() as stack:
-            admitted = connection.scope.setdefault("mesh_storage.admitted", [])
-            if storage not in admitted:  # A request that held one slot could wait forever for a second.
-                await stack.enter_async_context(_Admission.get(storage))
-                admitted.append(storage)
-            stack.push_async_exit(partial(_finish, leave))
-            yield await _finish(block.enter_context, storage.begin(**dict(self.options)))
-
-
-async def _finish[*Ts, T](function: Callable[[*Ts], T], *args: *Ts) -> T:
-    """Call a function in a thread, without waiting for a free one, and delay a cancellation until it has returned."""
-    call = asyncio.ensure_future(to_thread.run_sync(function, *args, limiter=anyio.CapacityLimiter(1)))
-    with anyio.CancelScope(shield=True):
-        try:
-            await asyncio.wait([call])
-        except asyncio.CancelledError:  # The shield does not hold against `Task.cancel`.
-            await asyncio.wait([call])
-            raise
-    return call.result()
-
-
-class _Admission:
-    """Limits the requests that have a unit of work of one sync storage.
-
-    If all threads waited for connections, the requests that hold those connections would find no thread in which to
-    finish. One thread and one connection stay free, so that a direct call or a second unit of work can always proceed.
-    """
-
-    _by_storage = RunVar[WeakKeyDictionary[MeshStorage, "_Admission"]]("mesh_storage admissions")
-
-    def __init__(self, pool: Any) -> None:
-        self._pool = pool
-        threads = to_thread.current_default_thread_limiter().total_tokens
-        self._slots = anyio.Semaphore(max(1, int(min(pool.size, threads)) - 1), fast_acquire=True)
-        self._finished = 0
-
-    @classmethod
-    def get(cls, storage: MeshStorage) -> _Admission:
-        """Return the storage's limit in the running event loop."""
-        admissions = cls._by_storage.get(WeakKeyDictionary[MeshStorage, _Admission]())
-        cls._by_storage.set(admissions)
-        if storage not in admissions:
-            admissions[storage] = cls(get_pool(storage))
-        return admissions[storage]
-
-    async def __aenter__(self) -> None:
-        finished = None
-        while finished != self._finished:  # A long queue is no reason to fail while it moves.
-            finished = self._finished
-            with anyio.move_on_after(self._pool.timeout):
-                return await self._slots.acquire()
-        raise self._pool.timeout_error(None)
-
-    async def __aexit__(self, *_: object) -> None:
-        self._finished += 1
-        self._slots.release()
+    return Dependency()

@@ -8,6 +8,7 @@ from fastapi.responses import JSONResponse
 from fastapi.websockets import WebSocketState
 
 from mesh_storage import errors
+from mesh_storage._postgres.transaction.error_mapping import RequestEndedError
 
 logger = logging.getLogger("mesh_storage")
 
@@ -39,6 +40,8 @@ def handle_errors(app: FastAPI) -> None:
     """
     app.exception_handler(errors.MeshStorageError)(_respond)
     app.exception_handler(errors.StaleVersionError)(_respond)
+    # This error follows the start of the response. If it had a handler, Starlette would raise a RuntimeError instead.
+    app.exception_handlers[RequestEndedError] = None  # type: ignore[assignment]
 
 
 async def _respond(connection: Request | WebSocket, error: Exception) -> Response | None:

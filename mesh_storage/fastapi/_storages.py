@@ -1,14 +1,21 @@
-"""Accept a storage of either API, without importing the async one, which needs an extra."""
+"""Find an application's storage. It may be of either API, but the async one needs an extra and is not imported."""
 
+import inspect
+from collections.abc import Callable
 from typing import Any
+from weakref import WeakSet
 
 from fastapi.requests import HTTPConnection
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError
+from mesh_storage.fastapi._sync_blocks import finish_in_thread
 from mesh_storage.sync.storage import MeshStorage
 lazy from mesh_storage.aio import AsyncMeshStorage
 
 type Storage = MeshStorage | AsyncMeshStorage
+
+LIFESPAN_STORAGES: WeakSet[Storage] = WeakSet()
+"""The storages that were passed to `lifespan`."""
 
 
 def get_pool(storage: Storage) -> Any:
@@ -22,16 +29,40 @@ def get_pool(storage: Storage) -> Any:
     return pool
 
 
+async def call_storage(storage: Storage, method: Callable[..., object], *args: object) -> None:
+    """Call a method of either API without blocking the event loop."""
+    if isinstance(storage, MeshStorage):
+        await finish_in_thread(method, *args)
+    elif inspect.isawaitable(result := method(*args)):
+        await result
+
+
 async def get_storage(connection: HTTPConnection) -> Any:
     """Return the storage of the application's `lifespan`. Use it as `Annotated[MeshStorage, Depends(get_storage)]`.
 
     Raises:
         ConfigurationError: That lifespan has not run.
     """
-    storage = getattr(connection.app.state, "mesh_storage", None)
+    storage = await find_storage(connection)
     if storage is None:
         raise ConfigurationError(
             "this application has no storage, because its lifespan has not run; pass lifespan=lifespan(storage) to "
             "FastAPI, and use a TestClient in a with block. For a mounted application, set app.state.mesh_storage"
         )
     return storage
+
+
+class _FindStorage:
+    """Like `get_storage`, but returns None instead of raising. The two are equal, so one override replaces both."""
+
+    async def __call__(self, connection: HTTPConnection) -> Any:
+        return getattr(connection.app.state, "mesh_storage", None)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is get_storage
+
+    def __hash__(self) -> int:
+        return hash(get_storage)
+
+
+find_storage = _FindStorage()

@@ -4,13 +4,25 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from typing import Annotated, Any
+from unittest.mock import Mock
 
 import pytest
 from fastapi import FastAPI
 
-from mesh_storage import ClosedError, InvalidInputError, MeshStorage, Message, SchemaMismatchError
+from mesh_storage import (
+    CompactedError,
+    ConfigurationError,
+    ConflictError,
+    InvalidInputError,
+    MeshStorage,
+    MeshStorageError,
+    Message,
+    SchemaMismatchError,
+    UnavailableError,
+)
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.fastapi import _lifespan, handle_errors, lifespan
+from mesh_storage.fastapi import _supervisor, handle_errors, lifespan, unit_of_work
 from tests.examples.documented_services import serving
 from tests.support.processes import eventually
 from tests.web.conftest import TestClient, call
@@ -35,6 +47,7 @@ def lead():
 app = FastAPI(lifespan=lifespan(storage, fail, lead))
 app.get("/polling")(lambda: polling.wait(10))
 app.post("/fail")(lambda: failing.set())
+app.post("/hang")(lambda: polling.set() or threading.Event().wait())
 app.post("/poll")(lambda: polling.set() or storage.messages.claim("gw-1", wait=50))
 """
 
@@ -43,13 +56,75 @@ def start(storage, *tasks):
     return TestClient(FastAPI(lifespan=lifespan(storage, *tasks)))
 
 
-def test_storage_is_closed_and_cannot_start_again(open_lazily):
+def test_application_with_a_lazy_storage_starts_again(open_lazily):
     storage = open_lazily()
-    client = start(storage, lambda: None)
-    with client:
-        assert client.portal.call(call, storage.nodes.count) == 0
-    with pytest.raises(ClosedError, match="new storage"), client:
-        pass
+    entries = storage.with_options(timeout=30).state
+    runs = threading.Semaphore(0)
+    client = start(storage, runs.release)
+
+    @client.app.post("/{key}")
+    async def store(key: str, uow: Annotated[Any, unit_of_work(storage)]):
+        await call(uow.state.put, key, b"")
+        await asyncio.gather(*(call(entries.find, key) for _ in range(20)))
+        return len(await call(entries.list)), await call(storage.messages.claim, "gw-1", wait=0.01)
+
+    for number in range(3):
+        with client:
+            assert client.post(f"/{number}").json() == [number, []]
+            assert runs.acquire(timeout=10)
+        assert "closed" in repr(storage)
+
+
+def test_second_start_names_what_prevents_it(mesh_storage, async_mesh_storage):
+    for client, remedy in [(start(mesh_storage), "lazy=True"), (start(async_mesh_storage, asyncio.sleep(0)), "lambda")]:
+        with client:
+            pass
+        with pytest.raises(MeshStorageError, match=remedy), client:
+            pass
+
+
+@pytest.mark.parametrize(
+    "error",
+    [UnavailableError(), CompactedError(), ExceptionGroup("", [ConflictError()]), InvalidInputError(field="Node.port")],
+    ids=repr,
+)
+def test_task_starts_again_after_a_storage_error(open_lazily, caplog, error):
+    calls = []
+    has_recovered = threading.Event()
+
+    def follow():
+        calls.append(None)
+        if len(calls) < 3:
+            raise error
+        has_recovered.set()
+
+    with start(open_lazily(), follow):
+        assert has_recovered.wait(10)
+    assert [(record.event, record.attempts) for record in caplog.records] == [("lead", 1), ("lead", 2)]
+    assert "task 'follow'" in caplog.text
+
+
+def test_interrupted_task_is_logged_with_the_librarys_own_message(mesh_storage, caplog):
+    def fail():
+        raise ConflictError("secret")
+
+    with start(mesh_storage, lambda: mesh_storage.nodes.get_by_name("gw-1"), fail):
+        assert eventually(lambda: "there is no Node for 'gw-1'" in caplog.text and "ConflictError" in caplog.text)
+    assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("create_task", "kind"),
+    [
+        (lambda storage: lambda: storage.consume("jobs", print, batch=0), InvalidInputError),
+        (lambda storage: lambda: storage.every("task", -1, print), InvalidInputError),
+        (lambda _: Mock(side_effect=ConfigurationError), ConfigurationError),
+        (lambda _: Mock(side_effect=ExceptionGroup("", [ConflictError(), KeyError()])), ExceptionGroup),
+    ],
+)
+def test_task_is_not_started_again_after_a_lasting_error(mesh_storage, create_task, kind):
+    with pytest.raises(kind), start(mesh_storage, create_task(mesh_storage)):
+        assert eventually(lambda: "closed" in repr(mesh_storage))
 
 
 def test_incompatible_schema_prevents_the_start(open_lazily, raw):
@@ -118,7 +193,7 @@ def test_threads_end_with_their_stop_or_the_storage(mesh_storage, caplog):
 
 
 def test_endless_thread_is_abandoned(mesh_storage, monkeypatch, caplog):
-    monkeypatch.setattr(_lifespan, "_AFTER_CLOSE_S", 0.01)
+    monkeypatch.setattr(_supervisor, "_AFTER_CLOSE_S", 0.01)
     release = threading.Event()
     with start(mesh_storage, release.wait):
         pass
@@ -177,4 +252,17 @@ def test_failed_task_stops_the_server_and_its_long_polls(server, tmp_path, mesh_
         status = process.wait(20)
     assert status != 0
     assert "the task is broken" in (tmp_path / "server.log").read_text()
+    assert mesh_storage.state.find("leader") is None
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("server", ["uvicorn", "granian --interface asgi", "hypercorn --workers 0"])
+def test_failed_task_ends_the_process_despite_an_endless_request(server, tmp_path, mesh_storage_url, mesh_storage):
+    (tmp_path / "web.py").write_text(SERVICE)
+    with ThreadPoolExecutor(1) as thread, serving(f"{server} web:app", tmp_path, mesh_storage_url) as (process, client):
+        thread.submit(client.post, "/hang")
+        assert client.get("/polling").json()
+        assert eventually(lambda: mesh_storage.state.find("leader"))
+        client.post("/fail")
+        assert process.wait(50) != 0
     assert mesh_storage.state.find("leader") is None

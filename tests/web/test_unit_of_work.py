@@ -1,36 +1,21 @@
-"""The dependency commits before the response, and serves more requests than there are threads or connections."""
+"""The dependency commits before the response, and otherwise behaves like a `with` block around the handler."""
 
 import asyncio
 import threading
-from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Annotated, Any
 
 import httpx
 import pytest
-from fastapi import Depends, FastAPI, HTTPException
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException
+from fastapi.responses import StreamingResponse
 from sqlalchemy import Engine, event, text
 
-from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Node, Settings, UnitOfWork
+from mesh_storage import ClosedError, ConfigurationError, InvalidInputError, MeshStorage, Node, Settings, UnitOfWork
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.fastapi import get_storage, handle_errors, lifespan, unit_of_work
-from tests.web.conftest import call
-
-
-@asynccontextmanager
-async def serve(app, storage):
-    handle_errors(app)
-    client = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1")
-    async with lifespan(storage)(app), client:
-        yield client
-
-
-def request_all(app, storage, *paths):
-    async def main():
-        async with serve(app, storage) as client:
-            return await asyncio.gather(*map(client.post, paths))
-
-    return asyncio.run(main())
+from mesh_storage.fastapi import get_storage, lifespan, unit_of_work
+from tests.web.conftest import TestClient, call, request_all, serve
 
 
 @pytest.mark.parametrize("wrap", [lambda dependency: dependency, Depends], ids=["plain", "wrapped"])
@@ -63,59 +48,16 @@ def test_equal_dependencies_share_a_unit_of_work(open_lazily):
     @app.post("/")
     async def write(
         first: Annotated[Any, unit_of_work(storage)],
-        second: Annotated[Any, unit_of_work(storage)],
-        reader: Annotated[Any, unit_of_work(storage, read_only=True)],
+        unnamed: Annotated[Any, unit_of_work()],
+        with_defaults: Annotated[Any, unit_of_work(storage, read_only=False, isolation="read committed")],
+        reader: Annotated[Any, unit_of_work(storage, read_only=True, timeout=60)],
+        same_reader: Annotated[Any, Depends(unit_of_work(timeout=timedelta(minutes=1), read_only=True))],
     ):
-        assert first is second
+        assert first is unnamed is with_defaults
+        assert reader is same_reader
         await call(reader.state.put, "key", b"")
 
     assert request_all(app, storage, "/")[0].status_code == 422
-
-
-@pytest.mark.parametrize("pool_size", [2, 50])
-def test_burst_does_not_starve_the_thread_pool(mesh_storage_url, pool_size):
-    storage = MeshStorage.open(settings=Settings(url=mesh_storage_url, pool_size=pool_size), lazy=True)
-    app = FastAPI()
-
-    @app.post("/two")
-    def use_two(
-        uow: Annotated[UnitOfWork, unit_of_work(storage)],
-        reader: Annotated[UnitOfWork, unit_of_work(storage, read_only=True)],
-    ) -> int:
-        return uow.nodes.count() + reader.nodes.count()
-
-    @app.post("/locked")
-    def lock(uow: Annotated[UnitOfWork, unit_of_work(storage, timeout=20)]) -> None:
-        uow.state.put("shared", b"")
-
-    @app.post("/direct")
-    def count() -> int:
-        return storage.nodes.count()
-
-    responses = request_all(app, storage, *["/locked"] * 60, *["/two", "/direct"] * 60)
-    assert {response.status_code for response in responses} == {200}
-
-
-def test_waiting_request_fails_if_no_other_finishes(mesh_storage_url):
-    storage = MeshStorage.open(settings=Settings(url=mesh_storage_url, pool_size=1, pool_timeout=0.05), lazy=True)
-    app = FastAPI()
-    entered = asyncio.Event()
-    release = asyncio.Event()
-
-    @app.post("/", dependencies=[unit_of_work(storage)])
-    async def hold():
-        entered.set()
-        await release.wait()
-
-    async def main():
-        async with serve(app, storage) as client:
-            first = asyncio.create_task(client.post("/"))
-            await entered.wait()
-            assert (await client.post("/")).status_code == 503
-            release.set()
-            assert [(await first).status_code, (await client.post("/")).status_code] == [200, 200]
-
-    asyncio.run(main())
 
 
 def test_cancelled_request_is_rolled_back_and_frees_its_connection(mesh_storage_url):
@@ -210,3 +152,101 @@ def test_dependency_without_a_lifespan_names_the_remedy():
     client = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1")
     with pytest.raises(ConfigurationError, match="lifespan has not run"):
         asyncio.run(client.post("/"))
+
+
+def test_rollback_undoes_the_edit_of_an_outside_object(open_lazily, mesh_storage):
+    node = mesh_storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1", port=1))
+    storage = open_lazily()
+    app = FastAPI(lifespan=lifespan(storage))
+
+    def count_request(_uow: Annotated[Any, unit_of_work()]):
+        node.port += 1
+
+    @app.post("/", dependencies=[Depends(count_request)])
+    async def store(uow: Annotated[Any, unit_of_work()], *, refuse: bool):
+        await call(uow.nodes.update, node)
+        if refuse:
+            raise HTTPException(403)
+
+    with TestClient(app) as client:
+        assert [client.post(f"/?refuse={refuse}").status_code for refuse in (True, False)] == [403, 200]
+    assert mesh_storage.nodes.get(node.id).port == 2
+
+
+def test_sync_handler_keeps_its_unit_of_work_after_a_nested_block(mesh_storage, caplog):
+    node = mesh_storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1", port=1))
+    app = FastAPI()
+
+    @app.post("/")
+    def move(uow: Annotated[UnitOfWork, unit_of_work(mesh_storage)], tasks: BackgroundTasks, *, refuse: bool):
+        with mesh_storage.begin() as nested:
+            nested.nodes.count()
+        if refuse:
+            node.port = 443
+            uow.nodes.update(node)
+            mesh_storage.state.put("in the handler", b"")
+            raise HTTPException(403)
+        tasks.add_task(lambda: mesh_storage.state.put("afterwards", b""))
+
+    assert [TestClient(app).post(f"/?refuse={refuse}").status_code for refuse in (True, False)] == [403, 200]
+    assert node.port == 1
+    assert [record.event for record in caplog.records] == ["direct_write"]
+
+
+def test_commit_sees_the_variables_of_a_later_dependency(open_lazily):
+    user = ContextVar("user", default=None)
+    seen = []
+    app = FastAPI()
+
+    async def authenticate(uow: Annotated[Any, unit_of_work()]):
+        user.set("operator")
+        session = getattr(uow.session, "sync_session", uow.session)
+        event.listen(session, "before_flush", lambda *_: seen.append(user.get()))
+        uow.session.add(Node(name="gw-1", ip_address="10.0.0.1"))
+
+    app.post("/", dependencies=[Depends(authenticate)])(lambda: None)
+    assert request_all(app, open_lazily(), "/")[0].status_code == 200
+    assert seen == ["operator"]
+
+
+def test_slow_request_is_logged_with_its_handler(open_lazily, caplog):
+    app = FastAPI()
+
+    @app.post("/")
+    async def report(uow: Annotated[Any, unit_of_work()]):
+        await call(uow.nodes.count)
+
+    request_all(app, open_lazily(slow_unit_of_work=1e-6), "/")
+    (record,) = [record for record in caplog.records if getattr(record, "event", None) == "slow_unit_of_work"]
+    assert record.opened_at == f"{__file__}:{report.__code__.co_firstlineno}"
+
+
+@pytest.mark.parametrize("late", ["stream", "task"])
+@pytest.mark.parametrize(
+    "use",
+    [lambda uow: uow.session.add(Node(name="gw-1", ip_address="10.0.0.1")), lambda uow: uow.nodes.count()],
+    ids=["add", "query"],
+)
+def test_use_after_the_response_has_started_names_its_cause(open_lazily, late, use):
+    app = FastAPI()
+
+    @app.post("/")
+    async def respond(uow: Annotated[Any, unit_of_work()], tasks: BackgroundTasks):
+        if late == "task":
+            return tasks.add_task(call, use, uow)
+        return StreamingResponse(str(await call(use, uow)) for _ in range(1))
+
+    with pytest.raises(ClosedError, match="streaming response or a background task"):
+        request_all(app, open_lazily(), "/")
+
+
+def test_session_refuses_objects_after_its_block(mesh_storage):
+    stored = mesh_storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
+    with mesh_storage.begin() as uow:
+        session = uow.session
+    new = Node(name="gw-2", ip_address="10.0.0.2")
+    for method, entity in [(session.add, new), (session.merge, new), (session.add, stored), (session.delete, stored)]:
+        with pytest.raises(ClosedError, match="has ended"):
+            method(entity)
+    assert not list(session)
+    session.close()

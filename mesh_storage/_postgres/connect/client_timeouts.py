@@ -30,6 +30,7 @@ _DURATION = re.compile(r"(\d+)(us|ms|s|min|h|d)?")
 _UNITS_S = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86_400.0}
 
 _CANCEL_TIMEOUT_MS = 5000
+_IS_POOL_TIMEOUT = "_is_pool_timeout"
 
 
 def response_timeout(settings: Settings, server: Server) -> float | None:
@@ -50,6 +51,17 @@ def response_timeout(settings: Settings, server: Server) -> float | None:
 def check_open(*, closed: bool) -> None:
     if closed:
         raise ClosedError("this storage is closed; open another one")
+
+
+def mark_pool_timeout[E: MeshStorageError](error: E) -> E:
+    """Record that a caller has waited for a connection for as long as it may, and return the error."""
+    setattr(error, _IS_POOL_TIMEOUT, True)
+    return error
+
+
+def is_pool_timeout(error: BaseException | None) -> bool:
+    """Return whether an error, or the caught error that has caused it, ended a wait for a connection."""
+    return error is not None and (hasattr(error, _IS_POOL_TIMEOUT) or hasattr(error.__cause__, _IS_POOL_TIMEOUT))
 
 
 def exhausted(

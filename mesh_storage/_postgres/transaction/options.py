@@ -45,6 +45,11 @@ class TransactionOptions(NamedTuple):
     """
     has_default_isolation: bool = False
     """Whether `isolation` is the server's default, and not the caller's choice."""
+    admit: Callable[[TransactionOptions], Any] | None = None
+    """For a web request, a function that waits until the request may take a connection to the primary.
+
+    It returns the options with the remaining timeout. The async API awaits the result.
+    """
 
     def check(self) -> None:
         if not isinstance(self.read_only, bool):

@@ -152,6 +152,12 @@ class AsyncReader:
         """The repositories that bypass Redis, because row-level security shows different rows to different readers."""
         self._prepare()
 
+    def reopen(self, pool: AsyncPool) -> None:
+        """Continue with the new pool of a storage that was closed."""
+        self._pool = pool
+        self.closed = False
+        self._prepare()
+
     def _prepare(self) -> None:
         """Create the per-process state, because connections, locks and threads do not survive a fork."""
         self._process = Process.current

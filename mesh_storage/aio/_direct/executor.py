@@ -51,7 +51,8 @@ _SHARDED_REPOSITORIES = ("messages", "node_states")
 class AsyncSharedState:
     """The connections, batches and long polls of all direct calls on one storage."""
 
-    def __init__(self, pool: AsyncPool, replicas: AsyncReplicas, settings: Settings) -> None:
+    def use(self, pool: AsyncPool, replicas: AsyncReplicas, settings: Settings) -> None:
+        """Start with a new pool. When a storage is opened again, its views keep this object."""
         self.pool = pool
         self.replicas = replicas
         self.in_flight = AsyncInFlight()
@@ -92,8 +93,7 @@ class AsyncCallExecutor:
         """
         self.shared = shared
         self.options = options
-        self.batcher = shared.batcher if options.lease is None and not options.replica else None
-        """The batcher, or None if calls with these options are never batched."""
+        self.may_batch = options.lease is None and not options.replica
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
         base = TransactionOptions(durability=options.durability, timeout=seconds)
         base.check()
@@ -121,8 +121,9 @@ class AsyncCallExecutor:
         call: Any = work
         if (unit := OPEN_UNIT.get()) is not None and (mode or call.mode) is not CallMode.READ:
             unit.note_direct_write(self.shared.pool)
-        batcher = self.batcher
-        batcher = batcher if batcher and mode is None and caller is not None and batcher.is_needed(call) else None
+        batcher = self.shared.batcher if mode is None and caller is not None and self.may_batch else None
+        if batcher is not None and not batcher.is_needed(call):
+            batcher = None
         options = self._options
         retry = None if self.within is None else Retry(None, _ATTEMPTS, self.within, options.timeout)
         try:

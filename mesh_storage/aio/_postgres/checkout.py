@@ -21,6 +21,7 @@ from mesh_storage._citus.worker_calls import NumberReserve
 from mesh_storage._mapping.session.interface import TransactionSession
 from mesh_storage._mapping.session.session_class import SessionFactory
 from mesh_storage._postgres.channels import NO_CHANNELS
+from mesh_storage._postgres.connect.client_timeouts import mark_pool_timeout
 from mesh_storage._postgres.connect.engine_options import OfflineEngine
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import IN_FAILED_TRANSACTION, NOT_SUPPORTED, translate
@@ -99,10 +100,11 @@ async def begin_through(pooler: Pooler, connection: AsyncServerConnection, state
             raise
         if connection.deadline is not None and now() - started < pooler.wait_s:
             raise StorageTimeoutError("the deadline passed before the pooler assigned a server connection") from error
-        raise UnavailableError(
+        failure = UnavailableError(
             f"the pooler assigned no server connection within {pooler.wait_s:g} s (pool_timeout); end units of work "
             "sooner, or raise the pooler's pool size"
-        ) from error
+        )
+        raise mark_pool_timeout(failure) from error
     finally:
         connection.response_timeout = usual
 

@@ -1,4 +1,8 @@
-"""Limit the connections in use, and lower the limit while the server refuses more or the password provider fails."""
+"""Limit the connections in use.
+
+The limit falls while the server refuses more connections or the password provider fails. It rises by one if web
+requests would otherwise wait for each other.
+"""
 
 import asyncio
 from collections import deque
@@ -14,6 +18,8 @@ _INTERVAL_S = 0.25
 """Seconds between attempts to grow again, and between closing spare connections."""
 _INTERVALS = 240
 """The number of intervals after a refusal during which the pool keeps no spare connections."""
+_STALL_S = 0.05
+"""Seconds without a released slot after which a waiting caller asks whether it has an alternative."""
 
 
 class AsyncFairSemaphore:
@@ -28,6 +34,7 @@ class AsyncFairSemaphore:
     def __init__(self, number: int) -> None:
         self._free = deque[None]([None] * number)
         self._waiting = deque[AsyncWakeup]()
+        self._last_turn: AsyncWakeup | None = None
 
     def has_free_slot(self) -> bool:
         return bool(self._free) and not self._waiting
@@ -46,10 +53,13 @@ class AsyncFairSemaphore:
         """Acquire all but `keep` of the free slots, and return how many were acquired."""
         return sum(self.try_acquire() for _ in range(len(self._free) - keep))
 
-    async def acquire(self, timeout: float, *, is_first: bool = False) -> bool:
+    async def acquire(
+        self, timeout: float, *, is_first: bool = False, take_alternative: Callable[[], bool] | None = None
+    ) -> bool:
         """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired.
 
-        `is_first` is for a caller that had its turn, but could not use it.
+        `is_first` is for a caller that had its turn, but could not use it. While the queue does not move,
+        `take_alternative` is called repeatedly, and ends the wait by returning True.
         """
         if self.try_acquire():
             return True
@@ -62,13 +72,21 @@ class AsyncFairSemaphore:
                 self._waiting.append(turn)
             queued = True
             self._hand_over()  # A slot may have been released since `try_acquire` failed.
-            if await turn.wait(timeout):
+            if take_alternative is not None:
+                await self._wait_while_moving(turn, now() + timeout, take_alternative)
+            elif await turn.wait(timeout):
                 return True
         except BaseException:  # This handles KeyboardInterrupt and task cancellation.
             if not self._withdraw(turn) and queued:
                 self.release()
             raise
         return not self._withdraw(turn)
+
+    async def _wait_while_moving(self, turn: AsyncWakeup, end: float, take_alternative: Callable[[], bool]) -> None:
+        while (remaining := end - now()) > 0:
+            last_turn = self._last_turn
+            if await turn.wait(min(remaining, _STALL_S)) or (self._last_turn is last_turn and take_alternative()):
+                return
 
     @asynccontextmanager
     async def hold(self, timeout: float, create_error: Callable[[], Exception]) -> AsyncGenerator[None]:
@@ -97,6 +115,7 @@ class AsyncFairSemaphore:
             except IndexError:  # The waiter has timed out.
                 self._free.append(None)
             else:
+                self._last_turn = turn
                 turn.give()
 
     def _withdraw(self, turn: AsyncWakeup) -> bool:
@@ -106,6 +125,45 @@ class AsyncFairSemaphore:
         except ValueError:
             return False
         return True
+
+
+class AsyncReserve:
+    """The right to open one connection outside the pool, while web requests hold connections.
+
+    Requests leave one connection of the pool free for their direct calls, but a background task or a request's second
+    unit of work may take it. The requests would then wait for each other until `pool_timeout`.
+    """
+
+    def __init__(self) -> None:
+        self._requests = set[object]()
+        self._holders: dict[None, object] = {}
+        """Has at most one item. Unlike a test and an assignment, `setdefault` is atomic."""
+
+    @property
+    def is_offered(self) -> bool:
+        return bool(self._requests)
+
+    def add_request(self, request: object) -> None:
+        self._requests.add(request)
+
+    def remove_request(self, request: object) -> None:
+        self._requests.discard(request)
+
+    def take(self, holder: object) -> bool:
+        """Return whether the holder may open the connection."""
+        return self.is_offered and self._holders.setdefault(None, holder) is holder
+
+    def is_held_by(self, holder: object) -> bool:
+        return holder is not None and self._holders.get(None) is holder
+
+    def pass_on(self, holder: object, connection: object) -> None:
+        """Let an open connection hold the reserve until that connection is given back."""
+        if self.is_held_by(holder):
+            self._holders[None] = connection
+
+    def give_back(self, holder: object) -> None:
+        if self.is_held_by(holder):
+            self._holders.clear()
 
 
 class AsyncConnectionLimit:

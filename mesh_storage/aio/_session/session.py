@@ -468,6 +468,7 @@ class AsyncJoinedSession(HookedSession):
 
     def prepare_attach(self, state: InstanceState[Any]) -> None:
         """Let a rollback restore a new or detached object that is about to join the session."""
+        self._joined.check_open()  # After the block, no flush would store the object.
         check_not_shared(state)
         watch_edits(state.mapper)
         objects = self._joined.objects
