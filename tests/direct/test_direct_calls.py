@@ -257,3 +257,22 @@ def test_batchable_writes_reject_wrong_types(storage: MeshStorage) -> None:
     for write in storage.messages.store, storage.messages.send, lambda key: storage.state.put(key, b""):
         with pytest.raises(InvalidInputError):
             write([])
+
+
+@pytest.mark.parametrize("timeout", [None, 0.02])
+def test_pool_timeout_is_repeated_only_with_within(open_storage, mesh_storage_url: str, caplog, timeout) -> None:
+    caplog.set_level("INFO", "mesh_storage")
+
+    def count_retries(call, *args, **kwargs):
+        caplog.clear()
+        with pytest.raises(MeshStorageError, match=r"timed out waiting for a pooled|before its batch") as raised:
+            call(*args, **kwargs)
+        assert raised.value.retryable
+        return sum(getattr(record, "event", None) == "retry" for record in caplog.records)
+
+    with open_storage(mesh_storage_url, pool_size=1, pool_timeout=0.05) as storage, storage.unit_of_work() as holder:
+        holder.nodes.count()
+        view = storage.with_options(timeout=timeout)
+        assert count_retries(view.nodes.count) == count_retries(view.state.find, "key") == 0
+        assert count_retries(storage.run, lambda uow: uow.nodes.count(), timeout=timeout) == 0
+        assert count_retries(view.with_options(within=1).nodes.count) > 0

@@ -7,6 +7,7 @@ from itertools import count
 import httpx
 import pytest
 
+from mesh_storage import Node
 from tests.examples.documented_services import serving
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
@@ -113,7 +114,7 @@ class Clients:
 @pytest.mark.heavy
 @pytest.mark.parametrize("api", ["sync", "asyncio"])
 def test_service_stores_exactly_what_it_confirms(api, tmp_path, mesh_storage_url, mesh_storage, raw):
-    raw.execute("INSERT INTO nodes (id, node_name, ip_address) VALUES ('taken', 'taken', '10.0.0.1')")
+    mesh_storage.nodes.add(Node(name="taken", ip_address="10.0.0.1"))
     write_service(tmp_path / "web.py", api)
     with (
         relayed(mesh_storage_url, tmp_path) as relay,
