@@ -137,6 +137,7 @@ READS = [
     page_twice("messages.history", "done", work=12),
     Case("messages.history of a node", lambda repo, rows: repo.history(f"{rows.fleet[0]}-done")),
     Case("messages.history of nothing", lambda repo, _: repo.history("idle")),
+    Case("messages.history beside a backlog", lambda repo, _: repo.history("busy", limit=5), lookahead=2 * ITEMS),
     Case("messages.count_results", lambda repo, rows: repo.count_results(rows.name("msg")), PER_MESSAGE),
     Case("messages.count_results of a broadcast", lambda repo, _: repo.count_results("broadcast"), linear=RESULTS),
 ]

@@ -127,6 +127,47 @@ def test_history_pages_through_results_with_equal_times(storage):
         storage.messages.history("gw", after=make_cursor("gw"))
 
 
+def expire(raw, ids):
+    raw.execute("UPDATE mesh_deliveries SET expires_at = statement_timestamp() WHERE message_id = ANY(%s)", [list(ids)])
+
+
+def test_history_lists_an_expired_delivery_as_it_will_be_stored(storage, raw):
+    held, dead = send(storage), send(storage)
+    storage.messages.bury(storage.messages.claim("gw", limit=2)[1], "broken")
+    first, waiting, cancelled, late = send(storage, key="k"), send(storage, key="k"), send(storage), send(storage)
+    expire(raw, [held, dead, first, waiting, send(storage, "other")])
+    storage.messages.withdraw(cancelled)
+    expire(raw, [late])
+    listed = storage.messages.history("gw").items
+    assert [result.message_id for result in listed] == [late, cancelled, waiting, first]
+    assert listed == [storage.messages.results(result.message_id).items[0] for result in listed]
+    assert [delivery.message.id for delivery in storage.messages.deliveries("gw")] == [held, dead]
+    for size in (1, 3):
+        page = storage.messages.history("gw", limit=size)
+        storage.maintain()
+        assert page.items + storage.messages.history("gw", after=page.next).items == listed
+
+
+@pytest.mark.parametrize(("own_pending", "others_expired"), [(60, 0), (0, 60), (120, 120)])
+def test_history_finds_expired_deliveries_among_many_others(storage, raw, own_pending, others_expired):
+    def send_many(receiver, number):
+        messages = [Message(from_node="api", to_node=receiver, json={}) for _ in range(number)]
+        storage.messages.send_many(messages)
+        return [message.id for message in messages]
+
+    send_many("gw", own_pending)
+    cancelled = send(storage)
+    storage.messages.withdraw(cancelled)
+    expired = send_many("gw", 5)
+    expire(raw, expired + send_many("other", others_expired))
+    page = storage.messages.history("gw", limit=2)
+    listed = page.items
+    while page.next is not None:
+        page = storage.messages.history("gw", after=page.next, limit=2)
+        listed += page.items
+    assert [result.message_id for result in listed] == [*sorted(expired, reverse=True), cancelled]
+
+
 def test_history_omits_a_message_that_another_application_has_deleted(storage, raw):
     message_id = send(storage)
     storage.messages.cancel("gw")

@@ -87,13 +87,46 @@ def test_cancelled_lease_can_be_settled_but_is_never_retried(storage, raw, how, 
         messages.ack(delivery, result=b"ok")
     elif end == "bury":
         messages.bury(delivery, "failed")
-        messages.redrive("gw")
+        assert messages.redrive("gw") == 0
     elif end == "lapse":
         raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE message_id = 'up'")
     else:
         messages.nack(delivery, delay=0 if end == "nack" else None)
     assert [claimed.message.id for claimed in messages.claim("gw", limit=2)] == ["next"]
     assert messages.count_results("up") == {"done" if end == "ack" else "expired": 1}
+
+
+def test_withdrawn_dead_letter_expires_when_it_is_redriven(storage):
+    messages = storage.messages
+    for name, key in (("up", "k"), ("other", None)):
+        messages.send(command(name, "gw"), key=key)
+    messages.bury(messages.claim("gw", limit=2), "failed")
+    assert messages.withdraw("up") == 0
+    assert [(result.state, result.reason) for result in messages.results("up")] == [("dead", "failed")]
+    messages.send(command("replacement", "gw"), key="k")
+    assert messages.redrive("gw") == 1
+    assert {claimed.message.id for claimed in messages.claim("gw", limit=3)} == {"other", "replacement"}
+    assert messages.count_results("up") == {"expired": 1}
+
+
+@pytest.mark.parametrize("commit", [True, False])
+@pytest.mark.parametrize("step", ["bury", "redrive"])
+def test_withdraw_waits_for_a_delivery_that_is_being_buried_or_redriven(storage, step, commit):
+    messages = storage.messages
+    for name in ("up", "next"):
+        messages.send(command(name, "gw"), key="k")
+    (delivery,) = messages.claim("gw")
+    if step == "redrive":
+        messages.bury(delivery, "failed")
+
+    def change(uow):
+        return uow.messages.bury(delivery, "failed") if step == "bury" else uow.messages.redrive("gw")
+
+    races.against(storage, change, lambda uow: uow.messages.withdraw("up"), commit=commit)
+    if (step, commit) == ("bury", False):
+        messages.bury(delivery, "failed")
+    assert messages.redrive("gw") == 0
+    assert [claimed.message.id for claimed in messages.claim("gw", limit=2)] == ["next"]
 
 
 def test_unknown_message_has_no_results(storage):

@@ -5,8 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
+from sqlalchemy import make_url
 
-from mesh_storage import ClosedError, InvalidInputError, MeshStorage, Message
+from mesh_storage import ClosedError, ConflictError, InvalidInputError, MeshStorage, Message
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.aio._queue import result_poller as aio_poller
 from mesh_storage.sync._queue import result_poller as sync_poller
@@ -77,6 +78,85 @@ def test_calls_poll_without_notifications_and_hold_no_connection(open_storage, m
 
 def test_expiry_ends_the_wait(storage):
     assert storage.messages.wait_for_results(send(storage, expires=0.05), timeout=20) == {"expired": 1}
+
+
+@contextmanager
+def settling_past_the_expiry(storage, raw, end):
+    """Yield a message's id and a unit of work that has settled its delivery, which looks expired to other sessions."""
+    message_id = send(storage)
+    (delivery,) = storage.messages.claim("gw")
+    while True:
+        raw.execute("UPDATE mesh_deliveries SET expires_at = now(), available_at = now() + interval '0.3 s'")
+        with storage.unit_of_work() as uow:
+            try:
+                end(uow.messages, delivery)
+            except ConflictError:  # The machine is slow, and the lease has ended already.
+                continue
+            assert eventually(lambda: storage.messages.count_results(message_id) == {"expired": 1})
+            yield message_id, uow
+            return
+
+
+@pytest.mark.parametrize("ending", ["ack with a result", "bury", "extend", "rollback"])
+def test_call_waits_for_a_transaction_that_holds_an_expired_delivery(storage, raw, ending):
+    endings = ENDINGS | {
+        "extend": (lambda messages, delivery: messages.extend(delivery, 3600), {"leased": 1}),
+        "rollback": (ENDINGS["fail"][0], {"expired": 1}),
+    }
+    end, expected = endings[ending]
+    with settling_past_the_expiry(storage, raw, end) as (message_id, uow):
+        assert storage.messages.wait_for_results(message_id, timeout=0) == {"leased": 1}
+        if ending == "extend":
+            uow.commit()
+            assert storage.messages.wait_for_results(message_id, timeout=0) == expected
+            return
+        with waiting(storage, message_id) as (call,):
+            if ending == "rollback":
+                uow.rollback()
+            else:
+                uow.commit()
+            assert call.result(10) == expected
+
+
+def test_expired_delivery_is_pending_while_its_ordering_key_is_locked(storage, raw):
+    message_id = send(storage, key="k")
+    raw.execute("UPDATE mesh_deliveries SET expires_at = now()")
+    with storage.begin() as uow:
+        send(uow, key="k")
+        assert storage.messages.wait_for_results(message_id, timeout=0) == {"due": 1}
+    assert storage.messages.wait_for_results(message_id, timeout=0) == {"expired": 1}
+
+
+def test_reported_expiry_is_stored(storage, raw):
+    message_id = send(storage, key="k")
+    raw.execute("UPDATE mesh_deliveries SET expires_at = now()")
+    following = send(storage, key="k")
+    assert storage.messages.wait_for_results(message_id, timeout=20) == {"expired": 1}
+    assert raw.execute("SELECT message_id, state FROM mesh_deliveries").fetchall() == [(following, "queued")]
+
+
+def test_call_waits_for_a_dead_letter_that_is_being_cancelled(storage):
+    message_id = send(storage)
+    storage.messages.bury(storage.messages.claim("gw"), "broken")
+    with storage.unit_of_work() as uow:
+        uow.messages.cancel("gw")
+        assert storage.messages.wait_for_results(message_id, timeout=0) == {"dead": 1}
+        with waiting(storage, message_id) as (call,):
+            uow.commit()
+            assert call.result(10) == {"cancelled": 1}
+
+
+@pytest.mark.one_server
+@both_apis.without_pooler
+@pytest.mark.parametrize("option", ["role=pg_read_all_data", "default_transaction_read_only=on"])
+def test_session_that_cannot_write_reports_an_expiry_unless_the_row_is_locked(
+    mesh_storage, open_storage, mesh_storage_url, raw, option
+):
+    url = make_url(mesh_storage_url).update_query_dict({"options": f"-c{option}"})
+    with open_storage(url.render_as_string(hide_password=False)) as reader:
+        with settling_past_the_expiry(mesh_storage, raw, ENDINGS["fail"][0]) as (message_id, _):
+            assert reader.messages.wait_for_results(message_id, timeout=0) == {"leased": 1}
+        assert reader.messages.wait_for_results(message_id, timeout=20) == {"expired": 1}
 
 
 def test_timeout_returns_the_pending_counts(storage):

@@ -70,3 +70,11 @@ def test_wait_for_results_counts_as_its_tenant(storage):
         assert eventually(lambda: count_waiters(storage))
         storage.messages.fail(storage.messages.claim("gw"))
         assert call.result(10) == {"failed": 1}
+
+
+def test_expired_delivery_stays_with_its_tenant(storage, raw):
+    raw.execute("UPDATE mesh_deliveries SET expires_at = now()")
+    with acting_as("red"):
+        assert storage.messages.wait_for_results("red", timeout=20) == {"expired": 1}
+    assert raw.execute("SELECT message_id FROM mesh_deliveries").fetchall() == [("blue",)]
+    assert (history(storage, "red"), history(storage, "blue")) == ([("red", "expired")], [("blue", "expired")])

@@ -107,6 +107,8 @@ def check_listing(state: State | None, *, newest_first: bool) -> int:
 
 def _redrive(condition: str) -> Statement:
     # If the UPDATE read the clock itself, Citus would split the statement, and then misread the locked rows.
+    # A dead letter that was withdrawn or has expired keeps its expiry time. It therefore ends as `expired`, and no
+    # longer blocks its ordering key.
     return statement(
         f"""
         WITH dead AS MATERIALIZED (
@@ -120,9 +122,10 @@ def _redrive(condition: str) -> Statement:
         ), redriven AS (
             UPDATE mesh_deliveries AS d
             SET state = 'queued', attempts = 0, reason = NULL, dead_at = NULL, available_at = dead.moment
-            FROM dead WHERE {is_delivery("dead", many_receivers=False)} RETURNING 1
+            FROM dead WHERE {is_delivery("dead", many_receivers=False)}
+            RETURNING d.expires_at <= d.available_at AS has_expired
         )
-        SELECT count(*) FROM redriven
+        SELECT count(*) FROM redriven WHERE has_expired IS NOT TRUE
         """
     )
 

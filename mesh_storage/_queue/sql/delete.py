@@ -190,18 +190,21 @@ _CANCELLED = f"""
 """
 
 
-def _cancel(found: str, condition: str = "true", *, held: bool, many_receivers: bool = False) -> Statement:
-    """Return the statement that deletes the deliveries that the query `found` selects, if they meet `condition`.
+def _cancel(found: str, *, held: bool, keeps_dead: bool = False, many_receivers: bool = False) -> Statement:
+    """Return the statement that deletes the deliveries that the query `found` selects.
 
-    Without `held`, a leased delivery expires instead, so that only its holder can still settle it. The statement waits
-    for a delivery that is being claimed or requeued, which would otherwise escape both.
+    Without `held`, a leased delivery gets an expiry time instead, so that only its holder can still settle it. With
+    `keeps_dead`, so does a dead letter, which then expires when it is redriven. The statement waits for a delivery that
+    is being claimed, requeued or buried, which would otherwise escape both.
     """
-    is_open = f"{condition} AND {HAS_EXPIRED} IS NOT TRUE"
-    is_held = "false" if held else f"state = 'leased' AND available_at > {CLOCK_TIMESTAMP}"
+    is_open = f"{HAS_EXPIRED} IS NOT TRUE"
+    is_kept = "false" if held else f"state = 'leased' AND available_at > {CLOCK_TIMESTAMP}"
+    if keeps_dead:
+        is_kept += " OR state = 'dead'"
     expired = f"""
         expired AS (
             UPDATE mesh_deliveries AS d SET expires_at = least(d.expires_at, taken.moment)
-            FROM taken WHERE {is_delivery("taken", "taken.is_held", many_receivers=many_receivers)}
+            FROM taken WHERE {is_delivery("taken", "taken.is_kept", many_receivers=many_receivers)}
         ),
     """
     has_expired = f"EXISTS (SELECT FROM found WHERE {HAS_EXPIRED})" if held else "false"
@@ -211,17 +214,17 @@ def _cancel(found: str, condition: str = "true", *, held: bool, many_receivers: 
             SELECT message_id, receiver, key, state, available_at, expires_at FROM ({found}) AS d
             ORDER BY receiver COLLATE "C", message_id COLLATE "C"
         ),
-        lanes AS MATERIALIZED ({lock_lanes(f"found AS d WHERE {condition}", many_receivers=many_receivers)}),
+        lanes AS MATERIALIZED ({lock_lanes("found AS d WHERE true", many_receivers=many_receivers)}),
         taken AS MATERIALIZED (
             SELECT locked.*, {CLOCK_TIMESTAMP} AS moment FROM found CROSS JOIN LATERAL (
-                SELECT message_id, receiver, {is_held} AS is_held FROM mesh_deliveries AS d
+                SELECT message_id, receiver, {is_kept} AS is_kept FROM mesh_deliveries AS d
                 WHERE {is_delivery("found", is_open, many_receivers=many_receivers)} FOR UPDATE
-            ) AS locked WHERE {LANES_ARE_LOCKED} AND {condition}
+            ) AS locked WHERE {LANES_ARE_LOCKED}
         ),
         {"" if held else expired}
         cancelled AS (
             DELETE FROM mesh_deliveries AS d USING taken
-            WHERE {is_delivery("taken", "NOT taken.is_held", many_receivers=many_receivers)}
+            WHERE {is_delivery("taken", "NOT taken.is_kept", many_receivers=many_receivers)}
             RETURNING d.*
         ),
         heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')
@@ -258,10 +261,10 @@ def cancel_all(*, many_receivers: bool) -> Statement:
 
 
 _OF_MESSAGE = "FROM mesh_deliveries WHERE message_id = :message_id"
-WITHDRAW = _cancel(f"SELECT * {_OF_MESSAGE}", "state <> 'dead'", held=False, many_receivers=True)
-"""Deletes a message's due, delayed and waiting deliveries and expires its leased ones, like `cancel`."""
-WITHDRAWN_RECEIVERS = statement(f"SELECT receiver {_OF_MESSAGE} AND state <> 'dead'")
-WITHDRAW_FROM_ONE = _cancel(f"SELECT * {_OF_MESSAGE} AND receiver = :receiver", "state <> 'dead'", held=False)
+WITHDRAW = _cancel(f"SELECT * {_OF_MESSAGE}", held=False, keeps_dead=True, many_receivers=True)
+"""Deletes a message's due, delayed and waiting deliveries and expires its leased and dead ones, like `cancel`."""
+WITHDRAWN_RECEIVERS = statement(f"SELECT receiver {_OF_MESSAGE}")
+WITHDRAW_FROM_ONE = _cancel(f"SELECT * {_OF_MESSAGE} AND receiver = :receiver", held=False, keeps_dead=True)
 """The variant of `WITHDRAW` for a distributed database, where a statement cannot lock rows in several shards."""
 _IS_DEAD_OR_EXPIRED = f"state = 'dead' OR {HAS_EXPIRED}"
 # The UPDATE changes no values, and only locks the dead-lettered or expired deliveries. It skips any delivery that

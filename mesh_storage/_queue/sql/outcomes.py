@@ -168,7 +168,43 @@ SETTLED = statement(
     """,
 )
 """Lists the stored outcomes of a message, excluding the outcomes of an earlier message with the same id."""
-_OPEN_STATES = f"SELECT receiver, {_OPEN_STATE} AS state FROM mesh_deliveries WHERE message_id = :message_id"
+
+
+def _is_locked(row: str) -> str:
+    """Return the condition that a transaction has locked or changed a row, and had not ended before the snapshot.
+
+    Unlike FOR UPDATE SKIP LOCKED, it works for a role that may only read, and on several shards. If several
+    transactions share the lock, `xmax` is not a transaction id, and the lock may go unnoticed.
+    """
+    next_xid = "CAST(CAST(pg_snapshot_xmax(pg_current_snapshot()) AS text) AS bigint)"
+    # `xmax` has only the lower 32 bits of the id. The shifts keep the sign, for a transaction newer than the snapshot.
+    distance = f"(({next_xid} - CAST(CAST({row}.xmax AS text) AS bigint)) << 32 >> 32)"
+    xid = f"CAST(CAST({next_xid} - {distance} AS text) AS xid8)"
+    return f"""CASE
+        WHEN {row}.xmax = '0' OR age({row}.xmax) <= 0 OR {distance} >= {next_xid} THEN false
+        WHEN pg_visible_in_snapshot({xid}, pg_current_snapshot()) THEN pg_xact_status({xid}) = 'in progress' ELSE true
+    END"""
+
+
+UNSTORED = "unstored"
+"""The state of an expired delivery whose row has not been replaced by an outcome yet."""
+LOCKED_DEAD = "locked dead"
+"""The state of a dead letter that a transaction may be redriving or cancelling."""
+# A call locks an ordering group first, and may then wait for another row before it locks the delivery.
+_IS_LANE_LOCKED = f"""(
+    SELECT {_is_locked("lane")} FROM mesh_delivery_lanes AS lane WHERE lane.receiver = d.receiver AND lane.key = d.key
+)"""
+_STATE_WITH_LOCKS = f"""CASE
+    WHEN state = 'dead' AND {_is_locked("d")} THEN '{LOCKED_DEAD}'
+    WHEN {HAS_EXPIRED} IS NOT TRUE THEN {_OPEN_STATE}
+    WHEN ({_is_locked("d")} OR {_IS_LANE_LOCKED}) IS NOT TRUE THEN '{UNSTORED}'
+    WHEN state = 'queued' THEN 'due' ELSE state
+END"""
+
+
+def _select_open_states(*, sees_locks: bool) -> str:
+    state = _STATE_WITH_LOCKS if sees_locks else _OPEN_STATE
+    return f"SELECT receiver, {state} AS state FROM mesh_deliveries AS d WHERE message_id = :message_id"
 
 
 def _count(open_states: str) -> Statement:
@@ -185,11 +221,35 @@ def _count(open_states: str) -> Statement:
     )
 
 
-COUNT = _count(f"({_OPEN_STATES}) AS unsettled")
-"""Counts a message's receivers by state, in one snapshot."""
-OPEN_STATES = statement(f"SELECT array_agg(receiver), array_agg(state) FROM ({_OPEN_STATES} OFFSET 0) AS unsettled")
+@cache
+def count(*, sees_locks: bool) -> Statement:
+    """Return the query that counts a message's receivers by state, in one snapshot.
+
+    With `sees_locks`, an expired delivery keeps its pending state while a transaction may be settling it, and the
+    states include `UNSTORED` and `LOCKED_DEAD`.
+    """
+    return _count(f"({_select_open_states(sees_locks=sees_locks)}) AS unsettled")
+
+
+@cache
+def list_open_states(*, sees_locks: bool) -> Statement:
+    unsettled = _select_open_states(sees_locks=sees_locks)
+    return statement(f"SELECT array_agg(receiver), array_agg(state) FROM ({unsettled} OFFSET 0) AS unsettled")
+
+
 COUNT_GIVEN = _count(unnest_rows("unsettled", "receiver", "state"))
-"""The variant of `COUNT` for a distributed database, which takes the result of `OPEN_STATES`."""
+"""The variant of `count` for a distributed database, which takes the result of `list_open_states`."""
+MAY_REMOVE_EXPIRED = statement(
+    """
+    SELECT has_table_privilege('mesh_deliveries', 'delete') AND has_table_privilege('mesh_outcomes', 'insert')
+    AND current_setting('transaction_read_only') = 'off'
+    """
+)
+EXPIRED_OF_MESSAGE = statement(
+    f"""
+    SELECT receiver, message_id, token FROM mesh_deliveries WHERE {as_filter(HAS_EXPIRED)} AND {_AFTER_RECEIVER}
+    """
+)
 _IS_PENDING = as_filter(f"state <> 'dead' AND {HAS_EXPIRED} IS NOT TRUE")
 PENDING = StatementVariants(
     single_server=statement(
@@ -205,31 +265,73 @@ PENDING = StatementVariants(
 """Selects those of the given message ids that have a delivery which has neither ended nor died."""
 
 
-def _build_history(to_node: str | None) -> Statement:
+def _select_own(receiver: str) -> str:
+    return " UNION ALL ".join(
+        f"(SELECT * FROM mesh_deliveries WHERE {is_listed(state, receiver)} ORDER BY receiver, seq LIMIT :limit)"
+        for state in ("'queued'", "'leased'", "'waiting'")
+    )
+
+
+def _build_history(searched: str, horizon: str, to_node: str | None = None) -> Statement:
+    """Return the query for the next `:wanted` results of a receiver, newest first, as the fields of `Result`.
+
+    An expired delivery is listed with the time that its outcome will have, so its position never changes. No index has
+    a receiver's expired deliveries, so the query looks for them among `:limit` rows of `searched`. If that has more
+    rows, a row without a message id appears at the time `horizon`, from which on the listing may be incomplete.
+    """
     # As in `results`, the message must be visible, and must not be a later one with the same id.
     is_current = find_message("(o.settled_at < m.created_at) IS NOT TRUE", "o.message_id", to_node)
+    is_next = f"(settled_at, {MESSAGE_OF_RESULTS}) < (:settled_at, :message_id)"
+    newest_first = f"ORDER BY settled_at DESC, {MESSAGE_OF_RESULTS} DESC"
     return statement(
         f"""
-        SELECT CAST(receiver AS text), state, result, NULL, settled_at, message_id FROM mesh_outcomes AS o
-        WHERE receiver COLLATE "C" = CAST(:receiver AS text) AND {in_shard("receiver")}
-        AND (settled_at, {MESSAGE_OF_RESULTS}) < (:settled_at, :message_id) AND ({is_current})
-        ORDER BY settled_at DESC, {MESSAGE_OF_RESULTS} DESC LIMIT :limit
+        WITH searched AS MATERIALIZED (
+            SELECT message_id, expires_at AS settled_at, receiver = :receiver AND {HAS_EXPIRED} AS is_wanted
+            FROM ({searched}) AS d
+        )
+        SELECT CAST(:receiver AS text), state, result, NULL, settled_at, message_id FROM (
+            (
+                SELECT state, result, settled_at, message_id FROM mesh_outcomes AS o
+                WHERE receiver COLLATE "C" = CAST(:receiver AS text) AND {in_shard("receiver")}
+                AND {is_next} AND ({is_current}) {newest_first} LIMIT :wanted
+            ) UNION ALL (
+                SELECT 'expired', NULL, settled_at, message_id
+                FROM (SELECT * FROM searched WHERE is_wanted AND {is_next} {newest_first} OFFSET 0) AS o
+                WHERE ({is_current}) {newest_first} LIMIT :wanted
+            ) UNION ALL SELECT NULL, NULL, {horizon}, NULL FROM searched HAVING count(*) >= :limit
+        ) AS results {newest_first} LIMIT :wanted
         """
     )
 
 
-HISTORY = StatementVariants(single_server=_build_history(None), distributed=_build_history(":receiver"))
-"""Lists a receiver's outcomes, newest first, as the fields of `Result`."""
+_OWN = _select_own(":receiver")
+HISTORY_BY_RECEIVER = StatementVariants(
+    single_server=_build_history(_OWN, ":settled_at"), distributed=_build_history(_OWN, ":settled_at", ":receiver")
+)
+"""Lists a receiver's results, searching its open deliveries for the expired ones."""
+HISTORY_BY_EXPIRY = _build_history(
+    f"""
+    SELECT * FROM mesh_deliveries WHERE {HAS_EXPIRED} AND expires_at <= :settled_at
+    ORDER BY expires_at DESC LIMIT :limit
+    """,
+    "min(settled_at)",
+)
+"""Lists a receiver's results, searching the expired deliveries of all receivers, which only a single server can."""
+
+
+def is_complete(history: Sequence[Row]) -> bool:
+    """Return whether a query for a receiver's results has searched enough deliveries."""
+    return all(message_id is not None for *_, message_id in history)
 
 
 def read_position(row: Row) -> Position:
-    """Return the sort key of a row of `HISTORY`, with its time in microseconds."""
+    """Return the sort key of a row of a receiver's results, with its time in microseconds."""
     *_, settled_at, message_id = row
     return (settled_at - _EPOCH) // _MICROSECOND, message_id
 
 
 def bind_position(position: Position | None) -> dict[str, object]:
-    """Return the parameters with which `HISTORY` starts after a sort key."""
+    """Return the parameters with which a receiver's results start after a sort key."""
     microseconds, message_id = position or (_END_OF_TIME, "")
     return {
         "settled_at": _EPOCH + min(max(int(microseconds), 0), _END_OF_TIME) * _MICROSECOND,
@@ -248,13 +350,6 @@ def _build_search(rows: str, is_wanted: str) -> Statement:
     return statement(f"SELECT count(*), {arrays} FROM ({rows}) AS d")
 
 
-def _select_own(receiver: str) -> str:
-    return " UNION ALL ".join(
-        f"(SELECT * FROM mesh_deliveries WHERE {is_listed(state, receiver)} ORDER BY receiver, seq LIMIT :limit)"
-        for state in ("'queued'", "'leased'", "'waiting'")
-    )
-
-
 # The array is wrapped in a subquery, so that the server builds a hash table of the receivers.
 SEARCH_EXPIRED = _build_search(f"SELECT * {_EXPIRED}", "receiver = ANY (SELECT unnest(:receiver))")
 """Searches the first `limit` expired deliveries for those of the receivers."""
@@ -264,7 +359,7 @@ SEARCH_EXPIRED = _build_search(f"SELECT * {_EXPIRED}", "receiver = ANY (SELECT u
 def search_own(*, many_receivers: bool) -> Statement:
     """Return the query that searches `:limit` deliveries of the receivers for the expired ones."""
     of_each = f"SELECT own.* FROM unnest(:receiver) AS name, LATERAL ({_select_own('name')}) AS own LIMIT :limit"
-    return _build_search(of_each if many_receivers else _select_own(":receiver"), HAS_EXPIRED)
+    return _build_search(of_each if many_receivers else _OWN, HAS_EXPIRED)
 
 
 _SAMPLE = "mesh_outcomes TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ {} / greatest({}, 1))::real)"

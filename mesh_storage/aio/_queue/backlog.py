@@ -22,6 +22,9 @@ from mesh_storage.aio._queue.claims import add_messages
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Message
 
+_EXTRA_SEARCHED = 20
+"""Even for a short page of `history`, the first search covers the open deliveries of a typical node."""
+
 
 class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
     """The operations with which an operator inspects the queue and requeues dead letters."""
@@ -81,24 +84,16 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
     @reads
     async def count_results(self, message_id: str) -> Counter[str]:
         """Count the receivers that `results` lists by their `Result.state`, on the server."""
-        message_id = self._statements.check_key.one(message_id)
-        stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
-        if stored is None:
-            return Counter()
-        (stored_at,) = stored
-        parameters = {"message_id": message_id, "stored_at": stored_at}
-        statement = outcomes.COUNT
-        if not await is_single_server(self._transaction):
-            ((receivers, states),) = await self._transaction.fetch_all(outcomes.OPEN_STATES, parameters)
-            parameters.update(receiver=receivers or [], state=states or [])
-            statement = outcomes.COUNT_GIVEN
-        return Counter(dict(await self._transaction.fetch_all(statement, parameters)))
+        return await self._count_results(message_id, sees_locks=False)
 
     async def wait_for_results(self, message_id: str, *, timeout: Duration) -> Counter[str]:  # noqa: ARG002 - the storage's proxy implements this signature
         """Return `count_results` once every delivery of a message has ended or is dead, or else after `timeout`.
 
         Call it on a storage or a view, not on a unit of work. It holds no connection while it waits. An unknown message
         has no deliveries, so its empty counts are returned at once.
+
+        The states `done`, `failed`, `cancelled` and `expired` are final, because the call stores the results of expired
+        deliveries if its role may write. A delivery that a transaction may still settle counts as pending.
 
         Raises:
             ClosedError: The storage was closed during the wait.
@@ -112,14 +107,11 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
     async def history(self, receiver: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
         """Return one page of up to `limit` (at most 10,000) of a receiver's results, newest first.
 
-        Their states are `done`, `failed`, `cancelled` and `expired`. For pending and dead deliveries, see `deliveries`.
+        Their states are `done`, `failed`, `cancelled` and `expired`. A delivery is listed as soon as it has expired.
+        For pending and dead deliveries, see `deliveries`.
         """
         receiver = check_receiver("receiver", receiver)
-
-        async def fetch(position: Position | None, number: int) -> list[Row]:
-            parameters = {"receiver": receiver, **outcomes.bind_position(position), "limit": number}
-            return await self._transaction.fetch_all(await self._choose_variant(outcomes.HISTORY), parameters)
-
+        fetch = partial(self._fetch_history, receiver)
         paginator = AsyncPaginator(fetch, lambda rows: starmap(Result, rows), outcomes.read_position, (int, str))
         return await paginator.page(after, limit)
 
@@ -127,7 +119,8 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
     async def redrive(self, receiver: str, ids: Iterable[str] | None = None) -> int:
         """Requeue a receiver's dead-lettered deliveries with their attempts reset, and return how many were requeued.
 
-        If `ids` is given, only the deliveries of those messages are requeued.
+        If `ids` is given, only the deliveries of those messages are requeued. A dead letter that was withdrawn, or
+        whose `expires` has passed, is not delivered or counted. It ends as `expired`, which frees its ordering key.
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         self._transaction.notifications.wake_receivers([receiver])
@@ -147,6 +140,39 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
             parameters = {"receiver": check_receiver("receiver", receiver)}
         (row,) = await self._transaction.fetch_all(statement, parameters)
         return backlog_sql.read_backlog(row)
+
+    async def _count_results(self, message_id: str, *, sees_locks: bool) -> Counter[str]:
+        message_id = self._statements.check_key.one(message_id)
+        stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
+        if stored is None:
+            return Counter()
+        (stored_at,) = stored
+        parameters = {"message_id": message_id, "stored_at": stored_at}
+        statement = outcomes.count(sees_locks=sees_locks)
+        if not await is_single_server(self._transaction):
+            open_states = outcomes.list_open_states(sees_locks=sees_locks)
+            ((receivers, states),) = await self._transaction.fetch_all(open_states, parameters)
+            parameters.update(receiver=receivers or [], state=states or [])
+            statement = outcomes.COUNT_GIVEN
+        return Counter(dict(await self._transaction.fetch_all(statement, parameters)))
+
+    async def _fetch_history(self, receiver: str, position: Position | None, number: int) -> list[Row]:
+        """Fetch a receiver's next results, including its expired deliveries that have not been removed yet.
+
+        Either the receiver's open deliveries or the expired ones of all receivers may be many, so both are searched
+        with a growing limit until one search is complete.
+        """
+        parameters = {"receiver": receiver, **outcomes.bind_position(position), "wanted": number}
+        searches = [outcomes.HISTORY_BY_RECEIVER.distributed]
+        if await is_single_server(self._transaction):
+            searches = [outcomes.HISTORY_BY_RECEIVER.single_server, outcomes.HISTORY_BY_EXPIRY]
+        limit = 2 * number + _EXTRA_SEARCHED
+        while True:
+            for statement in searches:
+                rows = await self._transaction.fetch_all(statement, {**parameters, "limit": limit})
+                if outcomes.is_complete(rows):
+                    return rows
+            limit *= 4
 
     def _paginate_results(self, message_id: str) -> AsyncPaginator[Result]:
         message_id = self._statements.check_key.one(message_id)

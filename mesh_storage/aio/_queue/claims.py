@@ -357,6 +357,18 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
             parameters["delivery"] = [as_json[receiver, message_id] for receiver, message_id, *_ in removed]
         return await self._transaction.execute(outcomes.build_keep(*tenant_columns), parameters)
 
+    async def _discard_expired_of(self, message_id: str, after: str) -> str | None:
+        """Remove a message's next expired deliveries, if the session may write. Return the receiver to go on after."""
+        if not await self._fetch_value(outcomes.MAY_REMOVE_EXPIRED):
+            return None
+        parameters = {"message_id": message_id, "after": after, "limit": _SWEEP_LIMIT}
+        expired = await self._transaction.fetch_all(outcomes.EXPIRED_OF_MESSAGE, parameters)
+        await self._discard_expired(expired)
+        if len(expired) < _SWEEP_LIMIT:
+            return None
+        receiver, _, _ = expired[-1]
+        return str(receiver)
+
     async def _run_on_claims(self, build: ByReceivers, claims: list[Row], **parameters: object) -> list[Row]:
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
         rows: list[Row] = []
