@@ -236,7 +236,7 @@ def select_cursor(latest: str, descriptions: str, asked: Iterable[str] = ()) -> 
             {latest} AS latest,
             {TABLES} AS tables,
             (
-                SELECT {_select_writer("pg_attribute")} FROM pg_attribute
+                SELECT {select_writer("pg_attribute")} FROM pg_attribute
                 WHERE attrelid = CAST('mesh_changes' AS regclass) AND attnum = -1
             ) AS created,
             statement_timestamp() AS now,
@@ -289,7 +289,7 @@ def _lsn(kind: str) -> str:
     return f"CAST(pg_wal_lsn_diff(pg_current_wal_{kind}_lsn(), '0/0') AS bigint)"
 
 
-def _select_writer(table: str) -> str:
+def select_writer(table: str) -> str:
     """Return the SQL for the 64-bit id of the transaction that wrote a row.
 
     `xmin` has only 32 bits. The result is too large for a row that is billions of transactions old, which is safe. The
@@ -303,7 +303,7 @@ def _select_writer(table: str) -> str:
 def omit_xmin(statement: Statement) -> Statement:
     """Return a statement for a role with only column privileges. It takes every stored id for one of this server."""
     for table in ("mesh_changes", "mesh_changes_epoch"):
-        statement = statement.replace(_select_writer(table), str(2**62))
+        statement = statement.replace(select_writer(table), str(2**62))
     return statement
 
 
@@ -312,8 +312,8 @@ HIDES_XMIN = """
     FROM unnest(ARRAY['mesh_changes', 'mesh_changes_epoch']) AS name
 """
 NEXT_XID = as_number("pg_snapshot_xmax(pg_current_snapshot())")
-COMPACTED_BY = _select_writer("mesh_changes_epoch")
-IS_LOCAL = f"mesh_changes.xid <= {_select_writer('mesh_changes')}"
+COMPACTED_BY = select_writer("mesh_changes_epoch")
+IS_LOCAL = f"mesh_changes.xid <= {select_writer('mesh_changes')}"
 """A SQL condition that excludes the change log rows that came from a server with higher transaction ids."""
 _XID_ASSIGNED = f"xid < {NEXT_XID}"
 """A SQL condition that ends an index scan before most of those rows."""

@@ -12,8 +12,9 @@ from operator import itemgetter
 from typing import Any
 
 from mesh_storage._changes.cursor import LATEST, LATEST_READ, Cursor, CursorRow, cursor_of, select_cursor, select_unseen
-from mesh_storage._changes.table_states import join_descriptions, read_descriptions
-from mesh_storage._changes.tables import Watched, escape_colons, library_table
+from mesh_storage._changes.table_checks import Doubt
+from mesh_storage._changes.table_states import Description, join_descriptions, read_descriptions
+from mesh_storage._changes.tables import Watched, library_table
 from mesh_storage._changes.types import EXPIRY, REPOSITORIES, WATCHABLE, WATCHED, Change, Entry, Watchable, name_of
 from mesh_storage._kv.sql import omit_reserved
 from mesh_storage._mapping import validation
@@ -82,7 +83,7 @@ class ChangeQuery:
     ) -> list[tuple[Cursor, list[Row]]] | None:
         """Return the new cursor and the change rows for each cursor and prefix, given the result of `select_shared`.
 
-        Return None if the result is incomplete, a policy applies, or a table has a new partition. Raises the same
+        Return None if the result is incomplete, a policy applies, or a table needs a check. Raises the same
         errors as `read`.
         """
         _, number, changed = self.read(rows, None)
@@ -90,7 +91,7 @@ class ChangeQuery:
             return None
         cursor_row = rows[0][: len(CursorRow._fields)]
         following = {since: cursor_of(cursor_row, since) for since in {since for since, _ in positions}}
-        if any(self.list_new_partitions(cursor_row, since) for since in following):
+        if any(self.list_doubts(cursor_row, since) for since in following):
             return None
         by_prefix: dict[str, list[Row]] = {prefix: [] for _, prefix in positions}
         lengths = {*map(len, by_prefix)}
@@ -134,34 +135,26 @@ class ChangeQuery:
         self.check(changed)
         return now, number, changed
 
-    def list_new_partitions(self, row: Row, since: Cursor | None) -> dict[Watched, list[int]]:
-        """Return the OIDs of the partitions that tables have gained after `since`. `row` begins with a `CursorRow`.
+    def list_doubts(self, row: Row, since: Cursor) -> list[Doubt]:
+        """Return the tables whose rows may have changed without a trigger. `row` begins with a `CursorRow`.
 
         Raises:
-            CompactedError: A table has changed in another way that fires no trigger.
+            CompactedError: A table has certainly changed in that way.
         """
-        if since is None:
-            return {}
         descriptions = read_descriptions(CursorRow(*row[: len(CursorRow._fields)]).descriptions)
         earlier = since.states + since.library_states
-        new = {description.table: description.list_new_partitions(earlier) for description in descriptions}
-        return {table: new[table.lost] for table in self._watched if new.get(table.lost)}
+        return [
+            Doubt(self._find_table(description, descriptions), description, then)
+            for description in descriptions
+            if (then := description.find_doubtful_state(earlier)) is not None
+        ]
 
-    def select_unlogged(self, table: Watched, partitions: Iterable[tuple[int, str]]) -> Statement:
-        """Return the query for a row of some partitions that no trigger has logged after the parameter `snapshot`.
-
-        Each partition is given by its OID and the condition that its rows satisfy.
-        """
-        inside = " OR ".join(f"(own.tableoid = {oid} AND {escape_colons(bounds)})" for oid, bounds in partitions)
-        logged = select_unseen("key", _UNLIMITED[0], f"aggregate = '{table.logged}'")
-        statement = self._statement(
-            f"""
-            SELECT {table.key} COLLATE "C" FROM {table.table} WHERE {inside}
-            EXCEPT SELECT key COLLATE "C" FROM ({logged}) AS log LIMIT 1
-            """
-        )
-        statement.is_reused = False
-        return statement
+    def _find_table(self, wanted: Description, descriptions: Sequence[Description]) -> Watched:
+        """Return the table of a line that describes an application table, or the added columns of a library table."""
+        library_oids = [description.table for description in descriptions if description.is_of_library]
+        tables = dict(zip(library_oids, (table for table in self._watched if not table.lost), strict=True))
+        tables |= {table.lost: table for table in self._watched if table.lost}
+        return tables[wanted.table]
 
     def is_secured(self, rows: Sequence[Row]) -> bool:
         """Return whether row-level security may have hidden rows from `select_whole`."""

@@ -3,6 +3,9 @@
 An event trigger would need a superuser. Instead, each query for changes also selects a description of the table from
 the catalog, and the cursor keeps its checksums. While some rows have no trigger, such as those of an inheriting
 table, all rows are part of the description, so each change invalidates the cursor too.
+
+Harmless commands, such as `VACUUM FULL` or adding an empty column, change some checksums too. The queries of
+`table_checks.py` then find out whether the rows still have their values.
 """
 
 from collections.abc import Iterable, Sequence
@@ -13,7 +16,6 @@ from typing import Any, NamedTuple
 from sqlalchemy import Column, Table
 
 from mesh_storage._changes.types import OF_PARTITIONS, ROWS, TRUNCATE, WATCHABLE
-from mesh_storage._postgres.statement import Statement
 from mesh_storage.errors import CompactedError
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
 
@@ -22,7 +24,7 @@ PATTERN = r"(?:[0-9a-f]{8}-){6}(?:0|[1-9]\d{0,8})"
 _LIBRARY = "library "
 _FIRST_USER_OID = 16384
 _VERSIONS = "string_agg(CAST(pg_attribute.xmin AS text), ' ' ORDER BY attnum)"
-_HAS_ROW_TRIGGER = f"tgname IN ('{ROWS}', '{OF_PARTITIONS}') AND tgenabled IN ('A', 'O')"
+HAS_ROW_TRIGGER = f"tgname IN ('{ROWS}', '{OF_PARTITIONS}') AND tgenabled IN ('A', 'O')"
 
 
 class TableState(NamedTuple):
@@ -34,7 +36,7 @@ class TableState(NamedTuple):
     """Covers the table's columns, their types and its triggers."""
     file: str
     attributes: str
-    """If this changes together with `file`, a column was converted. `VACUUM FULL` or a new default changes only one."""
+    """A conversion changes both this and `file`. So does `VACUUM FULL` together with a new default or privilege."""
     partitions: str
     """Covers the oldest `partition_count` partitions, so that a new one leaves the cursor valid."""
     partition_count: int
@@ -53,7 +55,8 @@ class Description:
 
     def __init__(self, line: str) -> None:
         *parts, partitions = line.split("|")
-        _, self.table, *_ = parts
+        _, identity, *_ = parts
+        self.table = identity.removeprefix(_LIBRARY)
         """The table's OID as text, which is `Watched.lost` for an application table."""
         self.is_of_library = line.startswith(_LIBRARY)
         self._partitions = partitions.split()
@@ -61,11 +64,11 @@ class Description:
         count = len(self._partitions)
         self.state = TableState(name, identity, definition, file, attributes, self._summarize_partitions(count), count)
 
-    def list_new_partitions(self, earlier: Sequence[TableState]) -> list[int]:
-        """Return the OIDs of the partitions that were added after a cursor, which may have brought rows along.
+    def find_doubtful_state(self, earlier: Sequence[TableState]) -> TableState | None:
+        """Return a cursor's state of this table, if the rows may have changed since then without a trigger.
 
         Raises:
-            CompactedError: The table has changed in another way.
+            CompactedError: The table was replaced, or it is a library table and has changed in that way.
         """
         now = self.state
         namesakes = {state.identity for state in earlier if state.name == now.name}
@@ -73,13 +76,22 @@ class Description:
             raise create_changed_error()
         # The cursor may come from an earlier release, or from a query for other tables.
         then = next((state for state in earlier if state.identity == now.identity), now)
-        if then == now:
-            return []
-        is_converted = then.file != now.file and then.attributes != now.attributes
-        has_same_partitions = then.partitions == self._summarize_partitions(then.partition_count)
-        if then.definition != now.definition or is_converted or not has_same_partitions:
+        if then.definition == now.definition and then.partitions == now.partitions and not self.may_be_converted(then):
+            return None
+        if self.is_of_library:
             raise create_changed_error()
-        return [int(partition.split("/")[0]) for partition in self._partitions[then.partition_count :]]
+        return then
+
+    def may_be_converted(self, then: TableState) -> bool:
+        return then.file != self.state.file and then.attributes != self.state.attributes
+
+    def keeps_partitions(self, then: TableState) -> bool:
+        """Return whether the table still has the partitions of an earlier state, with the same files and triggers."""
+        return then.partitions == self._summarize_partitions(then.partition_count)
+
+    def list_partitions(self) -> list[int]:
+        """Return the OIDs of the partitions, oldest first."""
+        return [int(partition.split("/")[0]) for partition in self._partitions]
 
     def _summarize_partitions(self, count: int) -> str:
         return _compute_checksum(" ".join(self._partitions[:count]))
@@ -151,19 +163,22 @@ def select_description(relation: str, *, content: str = "NULL", columns: str = "
 
 
 def select_library_description(table: str) -> str:
-    """Return SQL for the line of a library table. It omits the columns, to which the library's migrations add."""
+    """Return SQL for the line of a library table. It omits the columns, to which the library's migrations add.
+
+    The TOAST table, which all of them have, stands for the file. A conversion replaces it, but `VACUUM FULL` does not.
+    """
     return f"""(
         SELECT concat_ws('|', '{_LIBRARY}' || relname, '{_LIBRARY}' || own.oid, concat((
             SELECT string_agg(CAST(pg_trigger.xmin AS text), ' ' ORDER BY tgname) FROM pg_trigger
             WHERE tgrelid = own.oid AND tgname IN ('{table}_log', '{table}_lost', '{table}_truncate')
-        )), relfilenode, (SELECT {_VERSIONS} FROM pg_attribute WHERE attrelid = own.oid AND attnum > 0), '')
+        )), reltoastrelid, (SELECT {_VERSIONS} FROM pg_attribute WHERE attrelid = own.oid AND attnum > 0), '')
         FROM pg_class AS own WHERE own.oid = CAST('{table}' AS regclass)
     )"""
 
 
 def select_added_columns(table: Table) -> str:
     """Return SQL for a line about the columns that the application has added to a library table, or NULL if none."""
-    is_added = _exclude_library_columns(table.c)
+    is_added = exclude_library_columns(table.c)
     relation = f"""(
         SELECT min(attrelid) FROM pg_attribute
         WHERE attrelid = CAST('{table.name}' AS regclass) AND attnum > 0 AND NOT attisdropped AND {is_added}
@@ -171,7 +186,7 @@ def select_added_columns(table: Table) -> str:
     return select_description(relation, columns=is_added)
 
 
-def _exclude_library_columns(columns: Iterable[Column[Any]]) -> str:
+def exclude_library_columns(columns: Iterable[Column[Any]]) -> str:
     return f"attname <> ALL('{{{','.join(column.name for column in columns if column in LIBRARY_OBJECTS)}}}')"
 
 
@@ -187,7 +202,7 @@ def _list_triggers(relation: str) -> str:
     """
     return f"""(
         SELECT string_agg(CAST(pg_trigger.xmin AS text), '/' ORDER BY tgname) FROM pg_trigger
-        WHERE tgrelid = {relation} AND {_HAS_ROW_TRIGGER} AND (tgparentid = 0) = ({relation} = own.oid)
+        WHERE tgrelid = {relation} AND {HAS_ROW_TRIGGER} AND (tgparentid = 0) = ({relation} = own.oid)
     )"""
 
 
@@ -205,7 +220,3 @@ ALL_DESCRIPTIONS = join_descriptions(
     [_OF_APPLICATION, *(select_added_columns(WATCHABLE[name].table) for name in ("meshes", "nodes", "routes"))]
 )
 """SQL that describes all watched application tables and subclasses, for a cursor that may be used with any of them."""
-PARTITION_BOUNDS = Statement(
-    "SELECT coalesce(pg_get_partition_constraintdef(CAST(id AS oid)), 'true') FROM unnest(:ids) AS id", ids="bigint[]"
-)
-"""Selects the condition that the rows of each partition satisfy, with which the server skips the other partitions."""

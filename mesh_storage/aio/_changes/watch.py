@@ -52,11 +52,11 @@ class AsyncWatch:
         after: str | None,
         poll: Duration,
         stop: Stop | None = None,
-        reports_expiry: bool = False,
+        for_mirror: bool = False,
     ) -> None:
         self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
-        self._reader = AsyncChangeReader(aggregates, prefix, reports_expiry=reports_expiry)
+        self._reader = AsyncChangeReader(aggregates, prefix, for_mirror=for_mirror)
         self._ending = Ending(check_stop(stop), lambda: pool.closed)
         self.follower = AsyncFollower(self._reader, decode("after", after), self._ending)
         self.interval = check_seconds("poll", poll, MAX_POLL_S)

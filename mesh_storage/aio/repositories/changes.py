@@ -7,13 +7,14 @@ from mesh_storage._call_modes import reads
 from mesh_storage._changes.cursor import CURSOR, Cursor, cursor_of, decode, find_earliest, omit_xmin
 from mesh_storage._changes.spool import Spool
 from mesh_storage._changes.sql import LARGEST_WHOLE, PART_SIZE, ChangeQuery, VisibleKeys, query_of, split_names
-from mesh_storage._changes.table_states import PARTITION_BOUNDS, create_changed_error
+from mesh_storage._changes.table_states import create_changed_error
 from mesh_storage._changes.tables import LOOK_UP, service_tables
 from mesh_storage._changes.types import WATCHABLE, Batch, Watchable
 from mesh_storage._kv.sql import key_range
 from mesh_storage._kv.timing import RESERVED_PREFIX
-from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio.repositories._table_check import AsyncTableCheck
 
 
 async def fit_to_role(transaction: AsyncTransaction, statement: Statement) -> Statement:
@@ -22,17 +23,22 @@ async def fit_to_role(transaction: AsyncTransaction, statement: Statement) -> St
     return omit_xmin(statement) if transaction.pool.server.hides_xmin else statement
 
 
+async def _fetch_for_role(transaction: AsyncTransaction, statement: Statement, parameters: Parameters) -> list[Row]:
+    return await transaction.fetch_all(await fit_to_role(transaction, statement), parameters)
+
+
 class AsyncChangeReader:
     """Reads the changes to the requested tables, looking up the columns of any application tables first."""
 
-    def __init__(self, aggregates: Iterable[Watchable], prefix: str, *, reports_expiry: bool = False) -> None:
-        self._query_of = partial(query_of, reports_expiry=reports_expiry)
+    def __init__(self, aggregates: Iterable[Watchable], prefix: str, *, for_mirror: bool = False) -> None:
+        self._is_for_mirror = for_mirror
+        self._query_of = partial(query_of, reports_expiry=for_mirror)
         self._library_tables, self._app_tables = split_names(aggregates)
         self._keys = key_range(prefix)
         self.prefix = prefix
         self.visible = VisibleKeys()
         is_reserved = prefix.startswith(RESERVED_PREFIX)
-        self.sharing_key = (*self._library_tables, *self._app_tables.items(), reports_expiry, is_reserved)
+        self.sharing_key = (*self._library_tables, *self._app_tables.items(), for_mirror, is_reserved)
         """A value that is equal for the readers that `read_for_many` can serve together."""
         self._query = None if self._app_tables else self._query_of(*self._library_tables)
 
@@ -50,8 +56,8 @@ class AsyncChangeReader:
         is_first = since is None
         while True:
             query = self._query or await self._look_up(transaction)
-            statement = await fit_to_role(transaction, query.select_whole(is_first=is_first))
-            rows = await transaction.fetch_all(statement, self._parameters(since, limit))
+            statement = query.select_whole(is_first=is_first)
+            rows = await _fetch_for_role(transaction, statement, self._parameters(since, limit))
             now, number, changed = query.read(rows, since)
             if number is not None:
                 await self._check_tables(transaction, query, rows[0], since)
@@ -73,7 +79,7 @@ class AsyncChangeReader:
             "limit": LARGEST_WHOLE + 1,
             "snapshot": find_earliest({cursor for cursor, _ in positions}).snapshot,
         }
-        rows = await transaction.fetch_all(await fit_to_role(transaction, query.select_shared), parameters)
+        rows = await _fetch_for_role(transaction, query.select_shared, parameters)
         parts = query.divide(rows, positions)
         return None if parts is None else (query, parts)
 
@@ -109,10 +115,13 @@ class AsyncChangeReader:
         self, transaction: AsyncTransaction, query: ChangeQuery, row: Row, since: Cursor | None
     ) -> None:
         """Raise `CompactedError` if the log lacks any change after `since`, such as the rows of an attached table."""
-        for table, ids in query.list_new_partitions(row, since).items():
-            bounds = [condition for (condition,) in await transaction.fetch_all(PARTITION_BOUNDS, {"ids": ids})]
-            statement = await fit_to_role(transaction, query.select_unlogged(table, zip(ids, bounds, strict=True)))
-            if await transaction.fetch_all(statement, self._parameters(since, None)):
+        if since is None:
+            return
+        for doubt in query.list_doubts(row, since):
+            check = AsyncTableCheck(partial(_fetch_for_role, transaction), doubt, since)
+            # A mirror reloads its dictionaries after a new column, so that all of them have the same keys.
+            keeps_dictionaries = self._is_for_mirror and doubt.table.model is None
+            if not await check.is_log_complete(allows_new_columns=not keeps_dictionaries):
                 raise create_changed_error()
 
     async def _look_up(self, transaction: AsyncTransaction) -> ChangeQuery:
