@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Hashable
 
-from mesh_storage._kv.leader_threads import PossibleOwners
+from mesh_storage._kv.leader_threads import Owners
 from mesh_storage._kv.timing import LeaseTerm, get_held_leases
 from mesh_storage._queue.handlers import Stop
 
@@ -17,15 +17,15 @@ class Ending:
         self._stop = stop
         self._is_closed = is_closed
         self._is_interrupted = False
-        self._owners: PossibleOwners | None = None
+        self._owners: Owners | None = None
         self.leases: tuple[LeaseTerm, ...] = ()
         self.key: Hashable = (id(stop), (), None)
         """A value that is equal for the watches that end together."""
 
     def follow_leases(self) -> None:
-        """Add the leases whose blocks enclose the caller, or else the leaders that may have started its thread."""
+        """Add the leases whose blocks enclose the caller, or else the leaders for which its thread works."""
         self.leases += get_held_leases()
-        self._owners = None if self.leases else PossibleOwners() or None
+        self._owners = None if self.leases else Owners() or None
         self.key = (id(self._stop), self.leases, self._owners)
 
     def interrupt(self) -> None:

@@ -159,16 +159,23 @@ READ_LEASE_EXPIRY = Statement(
     f"SELECT expires_at FROM mesh_state WHERE {_FOUND} AND version = :version", plan=Plan.ONE_ROW, version="bigint"
 )
 STATE_HAS_POLICY = Statement("SELECT row_security_active('mesh_state')")
-RENEW_LEASES = Statement(
-    f"""
-    UPDATE mesh_state SET expires_at = {CLOCK_TIMESTAMP} + :ttl WHERE key = ANY(ARRAY(
-        SELECT key FROM mesh_state
-        WHERE key = ANY(:key) AND version = (:version)[array_position(:key, CAST(key AS text))] AND {_LIVE}
-        FOR NO KEY UPDATE SKIP LOCKED
-    )) RETURNING key, version
-    """,
-    key="text[]",
-    version="bigint[]",
-    ttl="interval",
-)
-"""Extends the leases that still have their versions. It skips locked ones, which would delay all the others."""
+
+
+def _build_for_leases(command: str, lock: str) -> Statement:
+    """Return a statement on the leases that still have their versions. It skips locked ones, which would delay all."""
+    return Statement(
+        f"""
+        {command} WHERE key = ANY(ARRAY(
+            SELECT key FROM mesh_state
+            WHERE key = ANY(:key) AND version = (:version)[array_position(:key, CAST(key AS text))] AND {_LIVE}
+            FOR {lock} SKIP LOCKED
+        )) RETURNING key, version
+        """,
+        key="text[]",
+        version="bigint[]",
+        ttl="interval",
+    )
+
+
+RENEW_LEASES = _build_for_leases(f"UPDATE mesh_state SET expires_at = {CLOCK_TIMESTAMP} + :ttl", "NO KEY UPDATE")
+RELEASE_LEASES = _build_for_leases("DELETE FROM mesh_state", "UPDATE")

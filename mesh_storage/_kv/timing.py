@@ -104,7 +104,8 @@ class LeaseTerm:
 
     def leave_block(self) -> None:
         self.is_in_block = lambda: False
-        HELD_LEASES.set(get_held_leases())  # `reset` would fail if another context has entered the block.
+        # `reset` would fail if another context has entered the block.
+        HELD_LEASES.set(tuple(term for term in HELD_LEASES.get() if term is not self))
 
 
 HELD_LEASES = ContextVar[tuple[LeaseTerm, ...]]("mesh_storage.held_leases", default=())

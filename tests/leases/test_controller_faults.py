@@ -138,6 +138,20 @@ def test_leases_with_one_ttl_share_their_renewals(mesh_storage_url):
     asyncio.run(asyncio.wait_for(hold(), PATIENCE_S))
 
 
+def test_leases_that_end_together_are_released_together(mesh_storage_url, raw, caplog):
+    async def hold():
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            leases = [await storage.lease(f"l{n}", b"", ttl=HOUR).__aenter__() for n in range(50)]
+            await storage.state.put("l0", b"another holder", ttl=HOUR)
+            await asyncio.gather(*(lease.__aexit__() for lease in leases))
+
+    asyncio.run(asyncio.wait_for(hold(), PATIENCE_S))
+    assert raw.execute("SELECT key FROM mesh_state").fetchall() == [("l0",)]
+    assert [record["lease"] for record in logged(caplog, "lease") if record.get("reason") == "taken"] == ["l0"]
+    latest_changes = "SELECT max(xid) AS xid FROM mesh_changes WHERE key ~ '^l[1-9]' GROUP BY key"
+    assert 0 < raw.execute(f"SELECT DISTINCT xid FROM ({latest_changes}) AS releases").rowcount < 10
+
+
 # Silent connections
 
 
@@ -213,30 +227,63 @@ def test_idle_watches_share_the_checks_of_their_stop_event(mesh_storage_url):
 
 @pytest.mark.timing
 @pytest.mark.usefixtures("frequent_renewals")
-def test_loss_ends_the_watch_of_a_thread_for_which_work_waits_but_not_of_an_older_thread(mesh_storage, raw):
+@pytest.mark.parametrize("helper", ["thread", "older pool"])
+def test_loss_ends_only_the_watches_that_the_blocked_work_has_started(mesh_storage, raw, helper):
     calls = []
+    errors = []
     is_leading = threading.Event()
+    are_watching = threading.Barrier(3)
     stop = threading.Event()
 
+    def follow_unrelated():
+        batches = mesh_storage.watch("nodes", stop=stop)
+        next(batches)
+        are_watching.wait(PATIENCE_S)
+        return list(batches)
+
     def follow():
-        is_leading.wait()
-        return list(mesh_storage.watch("nodes", stop=stop))
+        try:
+            list(mesh_storage.watch("nodes", stop=stop))
+        except ConflictError as error:
+            errors.append(str(error))
 
     def work(lease):
         calls.append(lease)
+        if len(calls) > 1:
+            return
+        shared.submit(int).result()  # The pool starts a thread, which then runs an unrelated job.
         is_leading.set()
-        if len(calls) == 1:
-            raw.execute("DELETE FROM mesh_state")
-            with ThreadPoolExecutor(1) as helper, pytest.raises(ConflictError, match="seems to wait for this watch"):
-                helper.submit(follow).result()
+        are_watching.wait(PATIENCE_S)
+        raw.execute("DELETE FROM mesh_state")
+        if helper == "thread":
+            thread = threading.Thread(target=follow)
+            thread.start()
+            thread.join()
+        else:
+            older.submit(follow).result()
 
-    with ThreadPoolExecutor(1) as threads:
-        unrelated = threads.submit(follow)
-        mesh_storage.lead("leader", b"a", work, ttl=HOUR)
-        assert not unrelated.done()
+    with ExitStack() as stack:
+        threads, shared, older = (stack.enter_context(ThreadPoolExecutor(size)) for size in (2, 1, 1))
+        stack.callback(stop.set)
+        older.submit(int).result()
+        leading = threads.submit(mesh_storage.lead, "leader", b"a", work, ttl=HOUR)
+        assert is_leading.wait(PATIENCE_S)
+        unrelated = [pool.submit(follow_unrelated) for pool in (threads, shared)]
+        leading.result(PATIENCE_S)
         stop.set()
-        unrelated.result(PATIENCE_S)
+        for watch in unrelated:
+            watch.result(PATIENCE_S)
     assert len(calls) == 2
+    assert ["has started this watch" in error for error in errors] == [True]
+
+
+def test_thread_pool_passes_arguments_and_errors_for_a_leader(mesh_storage):
+    def work(_lease):
+        with ThreadPoolExecutor(1) as threads:
+            assert threads.submit(dict, job=1, executor=2).result() == {"job": 1, "executor": 2}
+            assert isinstance(threads.submit(int, "x").exception(), ValueError)
+
+    mesh_storage.lead("leader", b"a", work, ttl=HOUR)
 
 
 def test_forked_child_cannot_commit_with_the_lease_of_its_parent(mesh_storage):

@@ -1,13 +1,12 @@
 """The loop that implements `lead`. It campaigns for a lease, and calls the work whenever it holds that lease."""
 
 import logging
-import threading
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import cast
 
-from mesh_storage._kv.leader_threads import RunningWork
+from mesh_storage._kv.leader_threads import track_helpers
 from mesh_storage._kv.timing import CampaignStoppedError
 from mesh_storage._queue.handlers import Stop, choose_stop, find_raise_location
 from mesh_storage._util.arguments import CENTURY_S, Duration, check_arguments, check_done, check_seconds
@@ -60,7 +59,6 @@ class AsyncLeader:
         # After an outage, the work must not resume later than another candidate could have taken over.
         self._longest_pause = min(check_seconds("ttl", ttl, CENTURY_S) + 1, _LONGEST_PAUSE_S)
         self._backoff = Backoff(_FIRST_PAUSE_S, self._longest_pause)
-        self._older_threads = frozenset(threading.enumerate())
 
     async def run(self) -> None:
         """Lead until the loop is stopped, or until the work returns while the lease is held."""
@@ -85,13 +83,11 @@ class AsyncLeader:
         error = None
         try:
             async with lease:
-                call = RunningWork(lease.term, self._older_threads)
                 started = now()
                 if lease.held:
                     reasons = (self._is_stopping, lambda: lease.term.is_lost)
-                    with nullcontext() if IS_CANCELLABLE else call.registered():
+                    with nullcontext() if IS_CANCELLABLE else track_helpers(lease.term):
                         error = await run_cancellable(partial(self._call_work, lease), reasons, STOP_CHECK_S, self._end)
-                was_interrupted = call.was_just_interrupted()
                 if now() - started > self._longest_pause:
                     self._backoff.reset()
         except ClosedError:
@@ -99,7 +95,7 @@ class AsyncLeader:
                 return False
             raise
         # Decide only now, because the release discovers a loss that a fenced commit has met before the next renewal.
-        if error is None and not lease.term.is_lost and not was_interrupted:
+        if error is None and not lease.term.is_lost:
             return False
         if not self._pool.closed and (error is not None or not self._is_stopping()):
             self._log_interruption(error)

@@ -367,8 +367,7 @@ class AsyncLease:
     async def _release(self, token: int) -> bool:
         """Delete the lease entry with this version. Return False if no such entry exists."""
         try:
-            async with self._begin_request("releases", self._request_timeout) as (uow, _):
-                await uow.state.delete(self._name, if_version=token)
+            await self._delete_entry(token)
         except ConflictError:
             return False
         except MeshStorageError as error:
@@ -379,6 +378,14 @@ class AsyncLease:
         else:
             logger.info("lease released", extra={"event": "lease", "lease": self._name, "token": token})
         return True
+
+    async def _delete_entry(self, token: int) -> None:
+        """Delete the entry with its group, or else alone, which waits for a lock and finds out about a loss."""
+        timeout = self._request_timeout
+        group = self._group
+        if group is None or not await group.releases.release(self._storage, self._pool, self._name, token, timeout):
+            async with self._begin_request("releases", timeout) as (uow, _):
+                await uow.state.delete(self._name, if_version=token)
 
     def _lose(self, term: LeaseTerm, reason: str) -> None:
         term.lose()

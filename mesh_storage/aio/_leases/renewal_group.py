@@ -6,6 +6,7 @@ from mesh_storage._kv.sql import RENEW_LEASES
 from mesh_storage._kv.timing import LeaseTerm
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._util.clock import now
+from mesh_storage.aio._leases.release_group import AsyncReleaseGroup
 from mesh_storage.aio._leases.requests import begin_request
 from mesh_storage.aio._postgres.connection_limit import AsyncFairSemaphore
 from mesh_storage.aio._postgres.pool import AsyncPool
@@ -22,6 +23,7 @@ class AsyncRenewalGroup:
         self._ttl = ttl
         self._terms: set[LeaseTerm] = set()
         self._turn = AsyncFairSemaphore(1)
+        self.releases = AsyncReleaseGroup()
 
     def add(self, term: LeaseTerm) -> None:
         self._terms.add(term)

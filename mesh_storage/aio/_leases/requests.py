@@ -9,7 +9,7 @@ from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 
-_PATIENCE_S = 5.0
+PATIENCE_S = 5.0
 
 
 @asynccontextmanager
@@ -18,7 +18,7 @@ async def begin_request(
 ) -> AsyncGenerator[tuple[AsyncUnitOfWork, AsyncTransaction]]:
     """Wait for a turn among the requests of this kind, and begin a unit of work."""
     assert options.timeout is not None, "a request must not keep its turn indefinitely"
-    turn = take_urgent_turn(pool, options.timeout) if kind == "renewals" else pool.limit_waiters(kind, _PATIENCE_S)
+    turn = take_urgent_turn(pool, options.timeout) if kind == "renewals" else pool.limit_waiters(kind, PATIENCE_S)
     async with turn:
         context = AsyncUnitOfWorkContext(storage, pool, options._replace(overflow=True))
         async with context as uow:
