@@ -79,8 +79,8 @@ def mesh_storage_prepare():
     def prepare(url):
         with psycopg.connect(url) as connection:
             connection.execute("CREATE ROLE service")
+        schema.grants(url, service="service", apply=True)
         command.upgrade(Config("alembic.ini"), "head")
-        schema.grants(url, service="service", tables=["quotas", "other_quotas"], apply=True)
 
     return prepare
 
