@@ -66,6 +66,9 @@ def adapt(case, history):
     # PostgreSQL 15 fetches no row beyond `(available_at, seq) <= ...`, but stops only at the next due time.
     if case.name in ("messages.claim of two in a broadcast", "messages.claim of idle receivers"):
         return replace(case, passed_over=("mesh_deliveries_due_idx",))
+    # With many expired deliveries of others too, the receiver's own backlog is what limits the search.
+    if case.name == "messages.history beside a backlog":
+        return replace(case, linear=("mesh_deliveries",))
     # No index has both ends of a route, so only statistics can tell which end is the hub. Since PostgreSQL 17, an
     # UPDATE by id may also pass over the hub's part of such an index.
     if history != "accurate" and case.name.startswith(("routes.between a ", "routes.update_many")):
@@ -88,6 +91,7 @@ _OWN_CASES = [
     Case("messages.claim among delayed", lambda repo, _: repo.claim("planned", limit=ITEMS), 10),
     Case("messages.claim among dead", lambda repo, _: repo.claim("recovered", limit=ITEMS), 10),
     Case("messages.claim among the expired of others", lambda repo, _: repo.claim("returning"), 5 * ITEMS),
+    Case("messages.history among the expired of others", lambda repo, _: repo.history("returning"), ITEMS),
     Case("messages.cancel among the expired of others", lambda repo, _: repo.cancel("returning", held=True), 5 * ITEMS),
     Case(
         "messages.claim of two in a broadcast",
