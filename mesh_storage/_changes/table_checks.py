@@ -1,6 +1,6 @@
 """The queries that tell whether a table's rows have kept their values, although its description has changed.
 
-`VACUUM FULL` and `CLUSTER` keep each row's `xmin`. A conversion writes all rows anew, and TRUNCATE leaves none. One row
+`VACUUM FULL` and `CLUSTER` keep each row's `xmin`. A conversion rewrites all rows, and TRUNCATE leaves none. One row
 that is older than the cursor therefore proves that a new file has the contents of the old one.
 """
 

@@ -358,7 +358,7 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         return await self._transaction.execute(outcomes.build_keep(*tenant_columns), parameters)
 
     async def _discard_expired_of(self, message_id: str, after: str) -> str | None:
-        """Remove a message's next expired deliveries, if the session may write. Return the receiver to go on after."""
+        """Remove a message's next expired deliveries, if the session may write. Return where to continue, or None."""
         if not await self._fetch_value(outcomes.MAY_REMOVE_EXPIRED):
             return None
         parameters = {"message_id": message_id, "after": after, "limit": _SWEEP_LIMIT}

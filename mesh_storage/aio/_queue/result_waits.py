@@ -60,7 +60,7 @@ async def _count_final_states(call: Callable[..., Awaitable[Any]]) -> Counter[st
     """Count a message's results after storing those of its expired deliveries.
 
     The clock alone does not make an expiry final. A call that began earlier may still reach the row, and a handler
-    above READ COMMITTED may settle a lapsed lease. Neither can do so once an outcome has replaced the row.
+    above READ COMMITTED may settle an expired lease. Neither can do so once an outcome has replaced the row.
     """
     counts: Counter[str] = await call(CallMode.READ, "_count_results", sees_locks=True)
     if UNSTORED in counts:
