@@ -84,6 +84,19 @@ def test_missed_runs_become_one_run_and_a_shorter_interval_applies_at_once(stora
         assert has_run(storage, 2)
 
 
+def test_failed_run_is_logged_with_the_librarys_own_message(storage, caplog):
+    names = ["gw-1"]
+
+    def work(uow):
+        count_run(uow)
+        if names:
+            uow.nodes.get_by_name(names.pop())
+
+    with running(storage, HOUR, work):
+        assert has_run(storage)
+    assert "there is no Node for 'gw-1'" in caplog.text
+
+
 def test_failed_run_is_rolled_back_logged_retried_and_listed(storage, mesh_storage_url, caplog, capsys):
     errors = [ValueError("secret")]
 

@@ -1,16 +1,14 @@
 """The loop that implements `lead`. It campaigns for a lease, and calls the work whenever it holds that lease."""
 
-import logging
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import cast
 
 from mesh_storage._kv.leader_threads import track_helpers
+from mesh_storage._kv.restarts import FATAL, Restarts, find_transient
 from mesh_storage._kv.timing import CampaignStoppedError
-from mesh_storage._queue.handlers import Stop, choose_stop, find_raise_location
+from mesh_storage._queue.handlers import Stop, choose_stop
 from mesh_storage._util.arguments import CENTURY_S, Duration, check_arguments, check_done, check_seconds
-from mesh_storage._util.backoff import Backoff
 from mesh_storage._util.clock import now
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep
 from mesh_storage.aio._concurrency.callbacks import call_work, check_work
@@ -19,18 +17,9 @@ from mesh_storage.aio._leases.lease import AsyncLease
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.errors import (
     ClosedError,
-    ConfigurationError,
     InvalidInputError,
     MeshStorageError,
-    SchemaMismatchError,
 )
-
-logger = logging.getLogger("mesh_storage")
-
-_FIRST_PAUSE_S = 0.1
-_LONGEST_PAUSE_S = 30.0
-_FATAL = (ConfigurationError, SchemaMismatchError, ClosedError)
-"""The errors that another call of the work would only repeat."""
 
 
 class AsyncLeader:
@@ -54,17 +43,16 @@ class AsyncLeader:
         self._work = work
         self._stop = choose_stop(stop)
         self._has_ended = False
-        self._name = name
         self._lease = self._create_lease()  # This validates the arguments.
         # After an outage, the work must not resume later than another candidate could have taken over.
-        self._longest_pause = min(check_seconds("ttl", ttl, CENTURY_S) + 1, _LONGEST_PAUSE_S)
-        self._backoff = Backoff(_FIRST_PAUSE_S, self._longest_pause)
+        longest_pause = check_seconds("ttl", ttl, CENTURY_S) + 1
+        self._restarts = Restarts(f"leader {name!r}", lease=name, longest_pause=longest_pause)
 
     async def run(self) -> None:
         """Lead until the loop is stopped, or until the work returns while the lease is held."""
         with suppress(CampaignStoppedError):
             while await self._serve_term():
-                await interruptible_sleep(self._is_stopping, self._backoff.next_pause(), STOP_CHECK_S)
+                await interruptible_sleep(self._is_stopping, self._restarts.next_pause(), STOP_CHECK_S)
 
     def _end(self) -> None:
         self._has_ended = True
@@ -88,8 +76,7 @@ class AsyncLeader:
                     reasons = (self._is_stopping, lambda: lease.term.is_lost)
                     with nullcontext() if IS_CANCELLABLE else track_helpers(lease.term):
                         error = await run_cancellable(partial(self._call_work, lease), reasons, STOP_CHECK_S, self._end)
-                if now() - started > self._longest_pause:
-                    self._backoff.reset()
+                self._restarts.note_duration(now() - started)
         except ClosedError:
             if self._pool.closed:
                 return False
@@ -98,54 +85,19 @@ class AsyncLeader:
         if error is None and not lease.term.is_lost:
             return False
         if not self._pool.closed and (error is not None or not self._is_stopping()):
-            self._log_interruption(error)
+            self._restarts.log(error)
         return not self._is_stopping()
 
     async def _call_work(self, lease: AsyncLease) -> MeshStorageError | None:
         """Call the work. Return its error instead of raising it, if another call may succeed."""
         try:
             check_done("work", await call_work(self._work, lease))
-        except MeshStorageError as error:
-            if self._is_fatal(error):
-                raise
-            return error
-        except ExceptionGroup as group:  # A task group wraps the errors of its tasks.
-            errors = [error for error in _list_leaves(group) if not isinstance(error, CampaignStoppedError)]
-            transient = [error for error in errors if isinstance(error, MeshStorageError) and not self._is_fatal(error)]
-            if len(transient) < len(errors):
-                raise
-            return next(iter(transient), None)
+        except (MeshStorageError, ExceptionGroup) as error:
+            return find_transient(error, self._is_fatal)
         return None
 
     def _is_fatal(self, error: MeshStorageError) -> bool:
         # A plain function blocks the event loop until the lease is lost, and would otherwise be called forever.
         is_wrong_kind = isinstance(error, InvalidInputError) and error.field == "work"
         is_forked = self._lease.term.process.is_inherited
-        return is_wrong_kind or is_forked or (isinstance(error, _FATAL) and not self._pool.closed)
-
-    def _log_interruption(self, error: MeshStorageError | None) -> None:
-        """Log why the work has ended. The error's text may contain a stored value, so it gets the level DEBUG."""
-        reason = "the loss of a lease" if error is None else f"{type(error).__name__} at {find_raise_location(error)}"
-        attempts = self._backoff.failures + 1
-        logger.warning(
-            "the work of leader %r was interrupted by %s, attempt %d; it resumes after a pause unless it is stopped",
-            self._name,
-            reason,
-            attempts,
-            extra={
-                "event": "lead",
-                "lease": self._name,
-                "attempts": attempts,
-                "error": error and type(error).__name__,
-                "sqlstate": error and error.sqlstate,
-            },
-        )
-        if error is not None:
-            logger.debug("the work of a leader failed", exc_info=error)
-
-
-def _list_leaves(error: BaseException) -> list[BaseException]:
-    if not isinstance(error, BaseExceptionGroup):
-        return [error]
-    group = cast("BaseExceptionGroup[BaseException]", error)  # type: ignore[redundant-cast, unused-ignore]
-    return [leaf for member in group.exceptions for leaf in _list_leaves(member)]
+        return is_wrong_kind or is_forked or (isinstance(error, FATAL) and not self._pool.closed)

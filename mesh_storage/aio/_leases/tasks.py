@@ -14,7 +14,7 @@ from mesh_storage._postgres.statement import Statement
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import LogThrottle, track_task
-from mesh_storage._queue.handlers import Stop, choose_stop, find_raise_location, is_from_application
+from mesh_storage._queue.handlers import Stop, choose_stop, find_own_message, find_raise_location, is_from_application
 from mesh_storage._util.arguments import YEAR_S, Duration, check_arguments, check_done, check_seconds
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep
 from mesh_storage.aio._concurrency.callbacks import call_handler, call_work, check_work
@@ -216,12 +216,14 @@ class AsyncTaskLoop:
 
     def _log_failure(self, error: Exception, attempts: int) -> None:
         raised_at = find_raise_location(error)
+        message = find_own_message(error)
         logger.warning(
-            "task %r failed, attempt %d: %s, raised at %s",
+            "task %r failed, attempt %d: %s, raised at %s%s",
             self._name,
             attempts,
             type(error).__name__,
             raised_at,
+            "" if message is None else f" ({message})",
             extra={
                 "event": "task",
                 "task": self._name,
