@@ -5,8 +5,8 @@ from collections.abc import Callable
 from typing import cast
 
 from mesh_storage._kv.timing import CampaignStoppedError
-from mesh_storage._queue.handlers import describe_failure
 from mesh_storage._util.backoff import Backoff
+from mesh_storage._util.tracebacks import describe_failure
 from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, SchemaMismatchError
 
 logger = logging.getLogger("mesh_storage")

@@ -1,12 +1,9 @@
 """Validate the options of `consume`, track the calls of its handler, and log their failures."""
 
 import logging
-import os
-import traceback
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
@@ -15,14 +12,14 @@ from mesh_storage._mapping.pagination import MAX_ROWS
 from mesh_storage._mapping.retried_values import RetriedValues
 from mesh_storage._queue.types import MAX_ATTEMPTS, CheckedReceivers, Delivery, check_receivers, get_message_id
 from mesh_storage._util.arguments import CENTURY_S, MAX_POLL_S, Duration, check_duration, check_seconds
-from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage._util.tracebacks import find_raise_location
+from mesh_storage.errors import InvalidInputError
 
 logger = logging.getLogger("mesh_storage")
 
 _MIN_LEASE_S = 0.1
 """The minimum lease duration, in seconds. A shorter lease could expire before the consumer extends it."""
 _REASON_LENGTH = 1_000
-_PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 
 type LeaseId = tuple[str, str, int]
 """The receiver, message id and token of a claim."""
@@ -92,39 +89,6 @@ def reason_of(failure: Exception) -> str:
         text = "no text"
     reason = f"{type(failure).__name__}: {text}".replace("\0", "")
     return reason.encode("utf-8", "replace").decode()[:_REASON_LENGTH]
-
-
-def is_from_application(error: Exception) -> bool:
-    """Return whether an error has passed through code outside this library."""
-    return any(not frame.filename.startswith(_PACKAGE) for frame in traceback.extract_tb(error.__traceback__))
-
-
-def find_raise_location(error: Exception) -> str:
-    """Return the file and line in the handler's code where an exception was raised, ignoring library frames."""
-    frames = traceback.extract_tb(error.__traceback__)
-    if not frames:  # An exception group may contain an error that was never raised.
-        return "an unknown place"
-    first, *called = [frame for frame in frames if not frame.filename.startswith(_PACKAGE)] or frames
-    handler_directory = f"{Path(first.filename).parent}{os.sep}"
-    last = first
-    for frame in called:
-        if frame.filename == first.filename or frame.filename.startswith(handler_directory):
-            last = frame
-    return f"{last.filename}:{last.lineno}"
-
-
-def find_own_message(error: Exception) -> str | None:
-    """Return the message of an error that this library has raised. That of any other error may contain a secret."""
-    frames = traceback.extract_tb(error.__traceback__)
-    is_own = isinstance(error, MeshStorageError) and bool(frames) and frames[-1].filename.startswith(_PACKAGE)
-    return str(error) if is_own else None
-
-
-def describe_failure(error: Exception) -> str:
-    """Return the class and the location of an error, and its message if that can be logged."""
-    description = f"{type(error).__name__} at {find_raise_location(error)}"
-    message = find_own_message(error)
-    return description if message is None else f"{description} ({message})"
 
 
 def log_failed(delivery: Delivery, error: Exception, *, is_dead: bool) -> None:

@@ -14,8 +14,9 @@ from mesh_storage._postgres.statement import Statement
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import LogThrottle, track_task
-from mesh_storage._queue.handlers import Stop, choose_stop, find_own_message, find_raise_location, is_from_application
+from mesh_storage._queue.handlers import Stop, choose_stop
 from mesh_storage._util.arguments import YEAR_S, Duration, check_arguments, check_done, check_seconds
+from mesh_storage._util.tracebacks import find_own_message, find_raise_location, is_from_application
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep
 from mesh_storage.aio._concurrency.callbacks import call_handler, call_work, check_work
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_gracefully
