@@ -9,7 +9,7 @@ from sqlalchemy.orm import NO_VALUE
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import originals_of
-from mesh_storage._mapping.mutation_tracking import fingerprint, restore_value
+from mesh_storage._mapping.mutation_tracking import fingerprint, fingerprint_unchecked, is_one_way, restore_value
 from mesh_storage._mapping.snapshots import Scopes, is_undone, mark_undone
 from mesh_storage.models import ConfigEntry, LogEntry, NodeState, RoutingEntry
 from mesh_storage.models.entries import check_stored, refuse_edit
@@ -52,7 +52,8 @@ class EntryEdits:
 
     def watch(self, entries: list[Any], name: str) -> None:
         """Record the JSON values of entries that are about to be returned."""
-        self._results.append(_build_result(entries, [entry.__dict__[name] for entry in entries], self._transactions))
+        values = [entry.__dict__[name] for entry in entries]
+        self._results.append(_Result(entries, values, fingerprint(values), self._transactions))
         self._size += _estimate_size(self._results[-1])
         if self._scopes.has_savepoint:
             self._scopes.on_rollback(partial(self._discard_changes, [*map(ref, entries)]))
@@ -118,7 +119,7 @@ class EntryEdits:
         for result in results:
             name = JSON_ATTRIBUTES[result.entries[0].__class__]
             values = [entry.__dict__.get(name) for entry in result.entries]
-            self._results.append(_build_result(result.entries, values, self._transactions))
+            self._results += _build_results(result.entries, values, result.form, self._transactions)
 
     def check(self) -> None:
         """Raise `InvalidInputError` if an edit is left."""
@@ -151,7 +152,7 @@ class EntryEdits:
         if results := self._find(model, key):
             self._scopes.on_savepoint_rollback(partial(self._put_back, (model, key), results.copy()))
             for number, result in results.items():
-                form = fingerprint(result.values) if number in accepted else result.form
+                form = fingerprint_unchecked(result.values, result.form) if number in accepted else result.form
                 results[number] = _Result(result.entries, result.values, form, -1)
 
     def _put_back(self, key: tuple[type, object], results: dict[int, _Result]) -> None:
@@ -181,20 +182,27 @@ class EntryEdits:
 
     def _sweep(self) -> None:
         """Release the unchanged entries that the caller has dropped, so that a long loop uses constant memory."""
-        released = [(_weaken(result), result.transaction) for result in self._take_all()]
-        for kept, transaction in released:
+        released = [(_weaken(result), result.form, result.transaction) for result in self._take_all()]
+        for kept, form, transaction in released:
             if isinstance(kept, _Result):
                 self._results.append(kept)
             elif alive := [(entry, value) for reference, value in kept if (entry := reference()) is not None]:
-                self._results.append(
-                    _build_result([pair[0] for pair in alive], [pair[1] for pair in alive], transaction)
-                )
+                entries, values = map(list, zip(*alive, strict=True))
+                self._results += _build_results(entries, values, form, transaction)
         self._size = sum(map(_estimate_size, self._results))
         self._sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * self._size)
 
 
-def _build_result(entries: list[Any], values: list[Any], transaction: int) -> _Result:
-    return _Result(entries, values, fingerprint(values), transaction)
+def _build_results(entries: list[Any], values: list[Any], former: bytes, transaction: int) -> list[_Result]:
+    """Record values that may have been edited since they had the fingerprint `former`."""
+    form = fingerprint_unchecked(values, former)
+    if not is_one_way(form):
+        return [_Result(entries, values, form, transaction)]
+    # A value is too large for a fingerprint. A common one would hide the later changes of the other values.
+    return [
+        _Result([entry], [value], fingerprint_unchecked([value], former), transaction)
+        for entry, value in zip(entries, values, strict=True)
+    ]
 
 
 def _estimate_size(result: _Result) -> int:
@@ -205,7 +213,7 @@ def _estimate_size(result: _Result) -> int:
 
 
 def _has_changed(result: _Result) -> bool:
-    return fingerprint(result.values) != result.form
+    return fingerprint_unchecked(result.values, result.form) != result.form
 
 
 def _mark_changed_as_undone(results: Iterable[_Result]) -> None:

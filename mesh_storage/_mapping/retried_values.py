@@ -6,7 +6,7 @@ from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._mapping.caller_objects import CallerObjects
-from mesh_storage._mapping.mutation_tracking import fingerprint
+from mesh_storage._mapping.mutation_tracking import fingerprint_unchecked
 from mesh_storage.errors import ConflictError, InvalidInputError
 
 
@@ -22,7 +22,7 @@ class RetriedValues:
     def prepare_retry(self, objects: CallerObjects) -> None:
         """Undo the edits of a failed attempt, and record those that cannot be undone."""
         self._seen |= {
-            id(cast("object", value)): (f"{type(entity).__name__}.{name}", value, fingerprint(value))
+            id(cast("object", value)): (f"{type(entity).__name__}.{name}", value, fingerprint_unchecked(value))
             for entity in objects.undo_edits()
             for name, value in instance_state(entity).dict.items()
             if isinstance(value, (dict, list)) and name in instance_state(entity).mapper.columns
@@ -32,7 +32,7 @@ class RetriedValues:
     def check(self, objects: CallerObjects) -> None:
         """Raise if the current attempt may have repeated such an edit."""
         for field, value, form in self._seen.values():
-            if fingerprint(value) != form:
+            if fingerprint_unchecked(value) != form:
                 raise _refuse(field, "in place")
         for (state, name), value in objects.scopes.list_assignments_by_others().items():
             if self._assigned.get((state, name), value) != value:

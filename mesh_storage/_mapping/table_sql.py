@@ -11,8 +11,8 @@ from sqlalchemy.dialects.postgresql import JSONB
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.row_loader import Loader
 from mesh_storage._postgres import jsonb
-from mesh_storage._postgres.jsonb import CallTooLargeError
 from mesh_storage._postgres.statement import InsertTemplate, Plan, Row, Statement
+from mesh_storage._util.nested_sizes import CallTooLargeError
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON
 from mesh_storage.models.base import Base

@@ -1,4 +1,4 @@
-"""Measure, encode and decode jsonb values, rejecting any value that would not be read back as an equal value.
+"""Encode and decode jsonb values, rejecting any value that would not be read back as an equal value.
 
 PostgreSQL stores jsonb numbers as `numeric` (manual, "JSON Types"), which is exact but has no exponent, so 1e308 would
 be read back as an integer. Large floats are therefore written with a fractional part, which `numeric` preserves.
@@ -11,17 +11,16 @@ trip.
 import json
 import marshal
 import math
-import pickle
 import re
-from collections.abc import Collection, Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from decimal import Decimal
-from itertools import chain, islice, repeat
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NamedTuple
 
 import psycopg
 from psycopg.pq import Format
 from pydantic_core import PydanticSerializationError, from_json, to_json
 
+from mesh_storage._util.nested_sizes import MAX_DEPTH, check_expanded_size, check_statement_size, is_small_builtin
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models.base import JSON
 
@@ -30,33 +29,6 @@ _DECODE_BATCH_SIZE = 2**18
 
 _EXPONENT_FROM = 1e16
 """`repr()` and `json` write floats of this magnitude or greater with an exponent."""
-
-
-MAX_DEPTH = 200
-"""Maximum nesting depth of lists and dicts. This is the limit of pydantic-core's fast parser."""
-MAX_VALUE_BYTES = 2**28 - 1
-"""Maximum size of a nested value in bytes. This is the size limit of jsonb (PostgreSQL manual, "JSON Types")."""
-MAX_STATEMENT_BYTES = 2**30 - 2**20
-"""Maximum size of one parameter. The server closes the connection if a message exceeds 1 GiB."""
-
-_INTEGER_LIMIT = 10**4300
-"""Integers of this magnitude or greater exceed Python's limit on integer string conversion."""
-
-_SMALL_BYTES = 2**23
-_LONG_INTEGER = re.compile(rb"(?s)\x8b.(?:[\x06-\xff]\x00|.[\x01-\x7f])\x00")
-"""Matches pickle's opcode LONG4 with at least `_LONG_INTEGER_BYTES`. Encoding such an integer takes quadratic time."""
-_LONG_INTEGER_BYTES = 1536
-_MEMBER_BYTES = 4
-"""The storage overhead in bytes of each key, value and container in jsonb."""
-_NUMBER_BYTES = 6
-"""The minimum size in bytes of a number in jsonb."""
-_CHUNK = 4096
-_LARGE_NUMBER = 1e16
-"""The magnitude from which a number's size is computed from its digit count.
-
-Such large numbers are written out in full, without an exponent.
-"""
-_CONTAINERS = (dict, list, tuple, set, frozenset)
 
 
 class Written(NamedTuple):
@@ -79,19 +51,49 @@ def dumps(value: JSON, field: str = "value") -> str:
 
 def write(values: list[JSON], field: str = "value") -> Written:
     """Encode each JSON value as a string and decode it again. Raises the same errors as `dumps`."""
-    written = _write_plain(values, field) if _check_size(values, field) else None
+    if (written := write_small(values, field)) is not None:
+        return written
+    check_expanded_size(values, field)
+    written = Written([], [])
+    size = 0
+    # Each value is copied three times on its way, so large ones are encoded one by one.
+    for value in values:
+        [text], [stored] = _write_checked([value], field, is_builtin=_is_builtin(value))
+        size += len(text)
+        check_statement_size(field, size)
+        written.texts.append(text)
+        written.values.append(stored)
+    return written
+
+
+def write_small(values: list[JSON], field: str = "value") -> Written | None:
+    """Like `write`, but return None unless the values are small and consist of built-in types."""
+    return _write_checked(values, field, is_builtin=True) if is_small_builtin(values) else None
+
+
+def are_valid(values: list[JSON]) -> bool:
+    """Return whether `dumps` accepts each value, without keeping the texts of large ones."""
+    try:
+        if write_small(values) is None:
+            for value in values:
+                dumps(value)
+    except InvalidInputError:
+        return False
+    return True
+
+
+def _write_checked(values: list[JSON], field: str, *, is_builtin: bool) -> Written:
+    """Encode values whose size has been checked."""
+    written = _write_plain(values, field) if is_builtin else None
     if written is not None:
         return written
     texts = list(map(_encode_without_exponents if _check(values, field, MAX_DEPTH) else _encode, values))
     return Written(texts, _loads_all(texts))
 
 
-def _check_size(values: list[JSON], field: str) -> bool:
-    """Reject oversized values before they are encoded, and return whether all values consist of built-in types."""
-    if check_nested_size(values, field):
-        return True
+def _is_builtin(value: JSON) -> bool:
     try:
-        marshal.dumps(values)  # `marshal` accepts only built-in types.
+        marshal.dumps(value)  # `marshal` accepts only built-in types.
     except ValueError:
         return False
     return True
@@ -290,151 +292,3 @@ def _may_be_changed(text: str) -> bool:
 _EXPONENT = _encode(_EXPONENT_FROM).strip("0123456789.")
 """The characters that the installed version of pydantic-core writes before a float's exponent, such as `e+`."""
 _NEGATIVE_ZERO = re.compile(r"-0\.0[,\]}]")
-
-
-class CallTooLargeError(InvalidInputError):
-    """The combined size of the values passed to one call is too large, although no single value is."""
-
-
-class _BuiltinPickler(pickle.Pickler):
-    """A pickler that accepts only built-in types, so that it never runs application code."""
-
-    def reducer_override(self, _: object, /) -> NoReturn:
-        raise ValueError
-
-
-class _Counter:
-    """A file-like object that discards its input and raises `ValueError` after `_SMALL_BYTES` or a long integer."""
-
-    size = 0
-
-    def write(self, data: Any, /) -> None:
-        self.size += len(data)
-        if self.size > _SMALL_BYTES or (self.size > _LONG_INTEGER_BYTES and _LONG_INTEGER.search(data)):
-            raise ValueError
-
-
-def is_small_builtin(value: object) -> bool:
-    """Return whether a value consists of built-in types and takes at most 8 MiB when serialized.
-
-    This check runs in C, and lets ordinary values skip the much slower `_check_expanded_size`.
-    """
-    pickler = _BuiltinPickler(_Counter(), 4)
-    pickler.fast = True  # Disable the memo, so that a repeated object is written each time.
-    try:
-        pickler.dump(value)
-    except ValueError, RecursionError, MemoryError:
-        return False
-    return True
-
-
-def check_nested_size(values: list[Any], field: str) -> bool:
-    """Reject oversized values, and return whether the values are small and consist of built-in types.
-
-    A list or dict may contain the same object many times, so a value that takes a few hundred bytes of memory can take
-    terabytes as JSON or as an array. A serializer would try to produce all of that output before it fails.
-
-    Raises:
-        InvalidInputError: A value is larger than `MAX_VALUE_BYTES` or nested deeper than `MAX_DEPTH`, or the values
-            together are larger than `MAX_STATEMENT_BYTES`.
-    """
-    if is_small_builtin(values):
-        return True
-    _check_expanded_size(values, field)
-    return False
-
-
-class _Measurer:
-    """Computes the serialized size of nested values.
-
-    The size of each container is cached, so that a container that occurs many times is traversed only once.
-    """
-
-    def __init__(self, field: str) -> None:
-        self._field = field
-        self._known: dict[int, int] = {}
-
-    def size(self, item: Any, depth: int = MAX_DEPTH) -> int:
-        """Return the size of a value. If the size exceeds `MAX_VALUE_BYTES`, the result may be only a lower bound."""
-        if not isinstance(item, (str, *_CONTAINERS)):
-            if isinstance(item, int) and not -_INTEGER_LIMIT < item < _INTEGER_LIMIT:
-                raise InvalidInputError(f"{self._field} contains an integer with too many digits", field=self._field)
-            return _scalar_size(item)
-        if isinstance(item, str) and item.isascii():
-            return len(item)
-        key = id(cast("object", item))
-        size = self._known.get(key)
-        if size is None:
-            size = self._known[key] = _utf8_size(item) if isinstance(item, str) else self._members(item, depth)
-        return size
-
-    def _members(self, container: Any, depth: int) -> int:
-        if depth == 0:
-            raise InvalidInputError(f"{self._field} is nested deeper than {MAX_DEPTH} levels", field=self._field)
-        values = _list_values(container)
-        size = _MEMBER_BYTES * (1 + len(container) + len(values))
-        with_numbers = size + _NUMBER_BYTES * len(container)
-        if size <= MAX_VALUE_BYTES < with_numbers and set(map(type, container)) <= {int, float}:
-            return with_numbers
-        members = chain(container, values)
-        while size <= MAX_VALUE_BYTES and (chunk := list(islice(members, _CHUNK))):
-            size += _flat_size(chunk) or sum(map(self.size, chunk, repeat(depth - 1)))
-        return size
-
-
-def _check_expanded_size(values: Iterable[object], field: str) -> None:
-    """Check the size of nested values, in time proportional to the memory that they occupy."""
-    measurer = _Measurer(field)
-    total = 0
-    for value in values:
-        value_size = measurer.size(value)
-        if value_size > MAX_VALUE_BYTES:
-            raise InvalidInputError(
-                f"{field} has more than {MAX_VALUE_BYTES} bytes of text and members, counting each repetition of a "
-                "member; split the value",
-                field=field,
-            )
-        total += value_size
-        check_statement_size(field, total)
-
-
-def check_statement_size(field: str, size: int) -> None:
-    """Reject values whose combined size is too large for one statement."""
-    if size > MAX_STATEMENT_BYTES:
-        raise CallTooLargeError(
-            f"{field} exceeds the limit of {MAX_STATEMENT_BYTES} bytes for one call; pass fewer or smaller values",
-            field=field,
-        )
-
-
-def _list_values(container: object) -> Collection[object]:
-    return cast("dict[object, object]", container).values() if isinstance(container, dict) else ()
-
-
-def _flat_size(members: list[Any]) -> int | None:
-    """Return the total size of a list that contains only ASCII strings or only small numbers.
-
-    Returns None for any other list.
-    """
-    types = set(map(type, members))
-    if types == {str} and all(map(str.isascii, members)):
-        return sum(map(len, members))
-    if types <= {int, float} and -_LARGE_NUMBER < min(members) <= max(members) < _LARGE_NUMBER:
-        return _NUMBER_BYTES * len(members)
-    return None
-
-
-def _scalar_size(value: object) -> int:
-    if isinstance(value, (bytes, bytearray)):
-        return len(value)
-    if isinstance(value, bool) or not isinstance(value, (int, float)):
-        return 0
-    return int(math.log10(abs(value))) if _LARGE_NUMBER <= abs(value) < math.inf else _NUMBER_BYTES
-
-
-def _utf8_size(text: str) -> int:
-    """Return a string's size in UTF-8 without copying the whole string. For oversized strings, return a lower bound."""
-    if len(text) > MAX_VALUE_BYTES:
-        return len(text)
-    step = 2**20
-    return sum(len(text[start : start + step].encode(errors="surrogatepass")) for start in range(0, len(text), step))

@@ -10,6 +10,7 @@ from mesh_storage._adapters.sqlalchemy import STATE
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import values_of, written
 from mesh_storage._postgres import jsonb
+from mesh_storage._postgres.row_sizes import split_rows
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, LogEntry
 
@@ -124,6 +125,13 @@ class NewEntries(NamedTuple):
         """Return the entries whose index is greater than `index`."""
         skipped = max(0, index + 1 - self.first_index)
         return NewEntries(self.first_index + skipped, self.terms[skipped:], self.texts[skipped:], self.data[skipped:])
+
+    def split(self) -> list[NewEntries]:
+        """Return the entries in parts that each fit in a statement."""
+        return [
+            NewEntries(self.first_index + part.start, self.terms[part], self.texts[part], self.data[part])
+            for part in split_rows([self.texts, self.data])
+        ]
 
     def is_at(self, stored: LogEntry) -> bool:
         """Return whether a stored entry has the same term and value as the new entry at the same index."""

@@ -9,13 +9,13 @@ from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, cast
 
+from mesh_storage._util.nested_sizes import MAX_DEPTH, check_expanded_size, is_small_builtin
 from mesh_storage.errors import InvalidInputError
 
 if TYPE_CHECKING:  # Importing the models must not load pydantic.
     from pydantic import TypeAdapter
 
-_MAX_DEPTH = 200
-"""The nesting limit of pydantic's parser."""
+_MAX_LISTED_ERRORS = 10_000
 _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
@@ -32,7 +32,9 @@ UNSET: Any = _Unset.UNSET
 
 def encode(value: object) -> bytes:
     """Return the UTF-8 text of a JSON value, which may be or contain pydantic models and dataclasses."""
-    plain = _to_plain(value, _MAX_DEPTH)
+    if not is_small_builtin(value):
+        check_expanded_size([value], "json", _list_members)
+    plain = _to_plain(value, MAX_DEPTH)
     try:
         return _encode(plain).encode()
     except ValueError:
@@ -46,15 +48,18 @@ def decode(field: str, content: bytes, model: Any) -> Any:
     try:
         return _adapt(Any if model is UNSET else model).validate_json(content)
     except ValidationError as error:
-        (first, *_) = error.errors()
+        count = error.error_count()
+        # pydantic can only list all errors, which takes four times as long as finding them.
+        first = error.errors()[0] if count <= _MAX_LISTED_ERRORS else None
+    invalid = f"{field} is not a valid {getattr(model, '__name__', model)}"
+    if first is None:
+        raise InvalidInputError(f"{invalid}: it has {count:,} errors", field=field)
     if first["type"] == "json_invalid":
         raise InvalidInputError(f"{field} is not JSON; read its bytes instead", field=field)
     # Any other part of the location may be a key of the stored value.
     declared = getattr(model, "__pydantic_fields__", None) or getattr(model, "__dataclass_fields__", ())
     place = "".join(f" in {name}" for name in first["loc"][:1] if name in declared)
-    raise InvalidInputError(
-        f"{field} is not a valid {getattr(model, '__name__', model)}: {first['type']}{place}", field=field
-    )
+    raise InvalidInputError(f"{invalid}: {first['type']}{place}", field=field)
 
 
 @lru_cache(maxsize=256)
@@ -72,7 +77,7 @@ def _to_plain(value: object, depth: int) -> object:
             raise _reject("contains NaN or an infinity, which is not a JSON value")
         return value
     if not depth:
-        raise _reject(f"is nested deeper than {_MAX_DEPTH} levels")
+        raise _reject(f"is nested deeper than {MAX_DEPTH} levels")
     if isinstance(value, list):
         return [_to_plain(item, depth - 1) for item in cast("list[object]", value)]
     if isinstance(value, dict):

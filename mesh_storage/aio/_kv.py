@@ -18,9 +18,10 @@ from mesh_storage._mapping.pagination import Page, Position
 from mesh_storage._mapping.snapshots import check_not_undone, mark_undone
 from mesh_storage._mapping.table_sql import KeyValueStatements, values_by_key
 from mesh_storage._mapping.write_values import preparer_of
-from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage._postgres.statement import Row, Statement, split_arrays
 from mesh_storage._util.arguments import Duration
 from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository, AsyncPaginator
+from mesh_storage.aio._postgres.pipelines import fetch_in_parts
 from mesh_storage.aio._postgres.transaction import without_autoflush
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
 from mesh_storage.models.base import Base, mark_stored
@@ -134,7 +135,7 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
         self._accept_edits(entries, self._statements.names[1:2])
         if not entries:
             return []
-        rows = await self._transaction.fetch_all(statement, {**arrays, **parameters})
+        rows = await fetch_in_parts(self._transaction, statement, split_arrays(arrays | parameters, ["value"]))
         return self._load_written(entries, arrays["key"], stored, rows)
 
     def _load_written(self, entries: Iterable[str], sent: list[str], stored: list[Any], rows: list[Row]) -> list[M]:

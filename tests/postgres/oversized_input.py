@@ -4,6 +4,7 @@ import resource
 import sys
 import time
 from collections import OrderedDict
+from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.orm import Mapped, mapped_column
 
-from mesh_storage import InvalidInputError, MeshStorage, Message, Route
+from mesh_storage import InvalidInputError, Mesh, MeshStorage, Message, Route
 from mesh_storage.models import Base
 
 MIB = 2**20
@@ -41,6 +42,31 @@ def changed_in_place(uow):
     uow.repository(Sample).update(sample)
 
 
+def edit_entry(uow):
+    uow.runtime_config.put("k", []).value.append(LISTS)
+
+
+def assign_before_query(uow, value):
+    sample = uow.repository(Sample).add(Sample(labels={}))
+    sample.labels = {"all": value}
+    uow.repository(Sample).list()
+
+
+def merge_without_loading(uow):
+    sample = uow.repository(Sample).add(Sample(labels={}))
+    uow.session.expunge(sample)
+    sample.labels["all"] = LISTS
+    uow.session.merge(sample, load=False)
+
+
+@dataclass
+class Pair:
+    first: object
+    second: object
+
+
+CYCLE: list[object] = [0] * 1_000_000
+CYCLE.append(CYCLE)
 LISTS, HUGE_INT = doubled(lambda each: [each, each]), 1 << 30_000_000
 CALLS = {
     "lists": lambda uow: uow.runtime_config.put("k", LISTS),
@@ -63,6 +89,16 @@ CALLS = {
     "array": lambda uow: uow.repository(Sample).add(Sample(grid=LISTS)),
     "array in a criterion": lambda uow: uow.repository(Sample).count(Sample.grid == LISTS),
     "changed in place": changed_in_place,
+    "entry changed in place": edit_entry,
+    "assigned before a query": lambda uow: assign_before_query(uow, LISTS),
+    "cycle assigned before a query": lambda uow: assign_before_query(uow, CYCLE),
+    "merged": lambda uow: uow.session.merge(Sample(id=1, labels={"all": LISTS})),
+    "merged without loading": merge_without_loading,
+    "name": lambda uow: uow.meshes.add_many([Mesh(name=LISTS), Mesh(name="other")]),
+    "cycle": lambda uow: uow.runtime_config.put("k", CYCLE),
+    "message": lambda _: Message(json=LISTS),
+    "cycle in a message": lambda _: Message(json=CYCLE),
+    "dataclasses in a message": lambda _: Message(json=doubled(lambda each: Pair(each, each))),
 }
 
 

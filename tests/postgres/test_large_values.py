@@ -106,7 +106,7 @@ def test_oversized_input_is_rejected_under_a_memory_and_cpu_limit(mesh_storage_u
     command = [sys.executable, "-m", "tests.postgres.oversized_input", mesh_storage_url]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count("rejected") == 18
+    assert done.stdout.count("rejected") == 28
 
 
 @pytest.mark.parametrize("bits", [14_300, 100_000, 30_000_000])

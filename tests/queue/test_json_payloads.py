@@ -145,3 +145,8 @@ def test_assignment_to_json_is_refused():
     with pytest.raises(AttributeError, match="pass json= to the constructor"):
         message.json = 2
     assert message.json() == 1
+
+
+def test_json_counts_the_errors_if_they_are_too_many_to_list():
+    with pytest.raises(InvalidInputError, match="is not a valid list: it has 20,000 errors"):
+        Message(json=["secret"] * 20_000).json(list[int])

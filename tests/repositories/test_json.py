@@ -270,7 +270,7 @@ def test_oversized_value_is_rejected(
 ) -> None:
     # Reaching the real limits would take gigabytes of memory.
     for name, limit in {"_SMALL_BYTES": 100, "MAX_VALUE_BYTES": 1000, "MAX_STATEMENT_BYTES": 4000}.items():
-        monkeypatch.setattr(f"mesh_storage._postgres.jsonb.{name}", limit)
+        monkeypatch.setattr(f"mesh_storage._util.nested_sizes.{name}", limit)
     with pytest.raises(InvalidInputError, match=problem):
         uow.runtime_config.put_many({"huge": {"a": value}})
     assert uow.runtime_config.find("huge") is None

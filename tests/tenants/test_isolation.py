@@ -240,3 +240,10 @@ def test_missing_privilege_names_the_roles_command(storage, tenant_url, raw):
     raw.execute(f"REVOKE INSERT ON invoices FROM {make_url(tenant_url).username}")
     with acting_as("red"), pytest.raises(ConfigurationError, match="mesh-storage roles"):
         storage.repository(Invoice).add(Invoice(id=3, tenant="red"))
+
+
+def test_put_names_the_policy_that_allows_only_reading(storage, raw):
+    raw.execute("CREATE POLICY readable ON invoices FOR SELECT USING (true)")
+    with acting_as("red"), pytest.raises(ConfigurationError, match="row-level security policy on invoices") as raised:
+        storage.repository(Invoice).put(Invoice(id=2, tenant="red"))
+    assert not raised.value.retryable

@@ -20,7 +20,7 @@ from mesh_storage._adapters.sqlalchemy.flush import get_new
 from mesh_storage._adapters.sqlalchemy.mutable import wrap_values
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, State, fire_set
 from mesh_storage._mapping.model_info import model_of
-from mesh_storage._mapping.mutation_tracking import copy_value, is_own
+from mesh_storage._mapping.mutation_tracking import copy_unchecked, is_own
 from mesh_storage._mapping.write_values import find_differences, preparer_of
 
 
@@ -90,7 +90,7 @@ def _fire_events(source: State, target: State, assigned: Assignments) -> None:
 
     def copy_documents(values: Mapping[str, Any]) -> dict[str, Any]:
         # A validator may convert a dict in place.
-        return {name: copy_value(value) if name in documents else value for name, value in values.items()}
+        return {name: copy_unchecked(value) if name in documents else value for name, value in values.items()}
 
     values = copy_documents({name: source.dict[name] for name in assigned.unchecked})
     shown = {name: target.dict[name] for name in assigned.row if name in target.dict}

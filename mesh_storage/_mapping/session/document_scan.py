@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy.orm import InstanceState
 
 from mesh_storage._mapping.mutation_tracking import Documents
-from mesh_storage._postgres.jsonb import is_small_builtin
+from mesh_storage._util.nested_sizes import is_small_builtin
 from mesh_storage.models.base import STORED_DOCUMENTS
 
 _GROUP_SIZE = 64

@@ -7,7 +7,7 @@ A flush cannot always replace a value with its copy, however. In `document.lines
 takes the list from the attribute before the query flushes. Such a value is *borrowed* until the commit copies it.
 """
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from functools import cache
 from typing import Any, cast
@@ -22,6 +22,7 @@ from mesh_storage._mapping.mutation_tracking import (
     Document,
     binds_same,
     changed_since_read,
+    copy_unchecked,
     copy_value,
     differs,
     fingerprint,
@@ -204,16 +205,20 @@ class SharedValues:
 
         Those of the attribute's `former` value are its own, as after `document.data = {**document.data}`.
         """
+        seen = {id(value)}  # The flush has not checked the value yet, so it may repeat its parts or contain itself.
         pending = [value]
         while pending:
             container = pending.pop()
             for key, part in _list_parts(container):
+                if id(part) in seen:
+                    continue
                 _, root, _ = self._roots.get(id(part), (part, value, state))
                 if (root is value or root is former) and not isinstance(part, TrackedLabels):
                     self._roots[id(part)] = part, value, state
+                    seen.add(id(part))
                     pending.append(part)
                 else:
-                    _set_part(container, key, copy_value(part))
+                    _set_part(container, key, copy_unchecked(part))
 
 
 def _list_attributes(states: Iterable[_State]) -> Iterator[Attribute]:
@@ -304,7 +309,7 @@ def copy_shared_documents(state: InstanceState[Any], shared: Container[int]) -> 
     for name in model_of(state.class_).documents:
         if (value := state.dict.get(name)) is not None and id(value) in shared:
             was_own = is_own(state, name)
-            _replace_with_copy(state, name)
+            _replace_with_copy(state, name, copy_unchecked)
             if was_own:
                 record_documents(state, [name])
 
@@ -318,12 +323,12 @@ def record_copies(state: InstanceState[Any], names: Sequence[str]) -> None:
     record_documents(state, names)
 
 
-def _replace_with_copy(state: InstanceState[Any], name: str) -> None:
+def _replace_with_copy(state: InstanceState[Any], name: str, copy: Callable[[Any], Any] = copy_value) -> None:
     """Copy a value, unless it is a constant that its column type recognizes, or a mapped object."""
     value = state.dict[name]
     if hasattr(value, STATE):
         return
-    copied = copy_value(value)
+    copied = copy(value)
     kind = state.mapper.columns[name].type
     if type(value) in (dict, list) or not isinstance(kind, TypeDecorator) or binds_same(value, copied, kind):
         replace_value(state, name, copied)

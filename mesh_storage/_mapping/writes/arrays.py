@@ -19,7 +19,7 @@ from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.validation import Check
 from mesh_storage._mapping.write_values import Names, preparer_of
 from mesh_storage._postgres.query_plans import look_up, seek_expression
-from mesh_storage._postgres.statement import IDENTITIES, Row
+from mesh_storage._postgres.statement import IDENTITIES, Parameters, Row, split_arrays
 from mesh_storage.models.base import new_id, new_ids, set_generated
 
 type Values = Mapping[str, Any]
@@ -58,6 +58,17 @@ def update(model: ModelInfo[Any], by: Names, rows: Sequence[Values]) -> Bound:
     """Return the statement that writes values to the rows with their ids, unless those have lost the key `by`."""
     names = tuple(filter(rows[0].__contains__, model.columns))
     return _update(model, names, by).bound(_encode(model, names, rows))
+
+
+def split(model: ModelInfo[Any], parameters: Parameters) -> list[Parameters]:
+    """Divide the parameters of an INSERT or UPDATE, so that no statement has many large rows."""
+    return split_arrays(parameters, parameters.keys() & _list_unbounded(model))
+
+
+@cache
+def _list_unbounded(model: ModelInfo[Any]) -> set[str]:
+    """Return the parameters of the columns without a maximum length."""
+    return {internal(name) for name in (*preparer_of(model).unbounded, *model.documents)}
 
 
 def fill(model: ModelInfo[Any], entities: Sequence[Any], rows: Sequence[Row]) -> None:

@@ -18,7 +18,6 @@ from mesh_storage._mapping.writes.rows import Change, Values
 from mesh_storage._mapping.writes.statements import is_plain_json
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.statement import IDENTITIES, Statement
-from mesh_storage.errors import InvalidInputError
 
 _ARRAY_PLACEHOLDER = re.compile(rb"(?<!%%)(%%\(%b\d+\))s" % internal("key_").encode())
 """Matches a parameter that should have the binary format, in which an array is encoded four times as fast."""
@@ -63,13 +62,10 @@ class Put:
     def has_valid_json(self) -> bool:
         """Validate the JSON values for the stored rows before anything is inserted."""
         model = self._plain.model
-        try:
-            for name in model.documents:
-                values = [row[name] for row in self._replaced.values() if row.get(name) is not None]
-                if is_plain_json(model.columns[name], values):
-                    jsonb.write(values)
-        except InvalidInputError:
-            return False
+        for name in model.documents:
+            values = [row[name] for row in self._replaced.values() if row.get(name) is not None]
+            if is_plain_json(model.columns[name], values) and not jsonb.are_valid(values):
+                return False
         return True
 
     def compare_with_stored(self) -> list[Values]:

@@ -22,6 +22,8 @@ from mesh_storage._mapping.table_sql import values_of
 from mesh_storage._mapping.writes.models import PlainModel
 from mesh_storage._mapping.writes.rows import Values
 from mesh_storage._mapping.writes.statements import is_plain_json
+from mesh_storage._postgres import jsonb
+from mesh_storage._util.nested_sizes import is_small_builtin
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import LABELS
 from mesh_storage.models.labels import copy_assigned_labels
@@ -40,7 +42,7 @@ def are_constructed(model: ModelInfo[Any], states: Sequence[_State], rows: Seque
 
 
 def are_valid(plain: PlainModel, rows: list[Values]) -> bool:
-    """Return whether the values of new objects can be sent as they are. Binding them validates the JSON values."""
+    """Return whether the values of new objects can be sent as they are. Binding them validates small JSON values."""
     model = plain.model
     columns = plain.columns
     given = set[str]().union(*rows) & model.columns.keys()
@@ -49,6 +51,8 @@ def are_valid(plain: PlainModel, rows: list[Values]) -> bool:
     for name in given:
         values = values_of(name, rows)
         if name != LABELS and is_plain_json(model.columns[name], values):
+            if not is_small_builtin(values) and not jsonb.are_valid(values):
+                return False
             continue
         kinds = {*map(type, values)}
         if NoneType in kinds:

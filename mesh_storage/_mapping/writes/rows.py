@@ -5,6 +5,7 @@ A row is a dict from attribute names to values, usually an object's `__dict__`. 
 
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
 from itertools import chain, groupby, repeat
 from operator import is_not, itemgetter
 from typing import Any, NamedTuple
@@ -32,6 +33,7 @@ from mesh_storage._mapping.writes.statements import (
     compile_update,
 )
 from mesh_storage._postgres.batches import Batch
+from mesh_storage._postgres.row_sizes import refers_ahead, split_rows
 from mesh_storage._postgres.statement import Identity, Row
 
 type Values = dict[str, Any]
@@ -101,10 +103,30 @@ class InsertWrite(Write):
     def __init__(self, compiled: Insert, rows: list[Values]) -> None:
         super().__init__(compiled, rows)
         self._insert = compiled
-        self._is_joined = compiled.takes_many_rows and len(rows) > 1
-        if self._is_joined:
-            self.statement = compiled.repeat_row(len(rows))
-            self.parameter_sets = [[*chain.from_iterable(self.parameter_sets)]]
+        self._is_joined = False
+
+    def join_rows(self) -> list[InsertWrite]:
+        """Return the writes that replace this one, with as many rows in each execution as their sizes allow."""
+        if not self._insert.takes_many_rows or len(self.rows) == 1:
+            return [self]
+        parts = split_rows(zip(*self.parameter_sets, strict=True))
+        if len(parts) > 1 and self._refers_ahead():
+            parts = [slice(None)]
+        return [*map(self._join, parts)]
+
+    def _refers_ahead(self) -> bool:
+        model = self._insert.model
+        columns = {column.key: values_of(name, self.rows) for name, column in model.columns.items()}
+        return refers_ahead(model.table, columns)
+
+    def _join(self, part: slice) -> InsertWrite:
+        joined = copy(self)
+        joined.rows = self.rows[part]
+        joined._generated = {parameter: values[part] for parameter, values in self._generated.items()}  # noqa: SLF001
+        joined._is_joined = True  # noqa: SLF001
+        values = [*chain.from_iterable(self.parameter_sets[part])]
+        Batch.__init__(joined, self._insert.repeat_row(len(joined.rows)), [values])
+        return joined
 
     def check(self) -> None:
         if self._insert.returned and self.row_count < len(self.rows):
@@ -183,7 +205,8 @@ def bind_inserts(plain: PlainModel, rows: list[Values]) -> list[InsertWrite]:
         group = [*map(itemgetter(1), pairs)]
         compiled = compile_insert(plain, plain.list_inserted(group[0]), is_for_many=len(group) > 1)
         size = min(MAX_INSERTED_ROWS, MAX_INSERTED_VALUES // (len(compiled.statement.numbered.formats) or 1))
-        writes += [InsertWrite(compiled, group[start : start + size]) for start in range(0, len(group), size)]
+        for start in range(0, len(group), size):
+            writes += InsertWrite(compiled, group[start : start + size]).join_rows()
     return writes
 
 

@@ -29,7 +29,7 @@ _JSON_CONTAINERS = {dict, list}
 
 
 def is_plain_json(column: sa.Column[Any], values: Iterable[object]) -> bool:
-    """Return whether these are dicts and lists for a JSON column, which are validated as they are encoded."""
+    """Return whether these are dicts and lists for a JSON column. Binding validates them if they are small."""
     return _is_json(column) and _JSON_CONTAINERS.issuperset(map(type, values))
 
 
@@ -53,8 +53,9 @@ class Parameter:
         """Return the values to pass to psycopg."""
         if self._process is None:
             return values
-        if is_plain_json(self.column, values):
-            return jsonb.write(values).texts  # psycopg would call this once for each value.
+        # psycopg encodes one value at a time, which is slower. However, it needs no memory for the texts of the others.
+        if is_plain_json(self.column, values) and (written := jsonb.write_small(values)):
+            return written.texts
         return [*map(self._process, values)]
 
 

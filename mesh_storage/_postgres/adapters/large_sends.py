@@ -29,7 +29,7 @@ from mesh_storage._util.threads import in_thread
 
 _PARTIAL_WRITES = 4
 """A statement counts as large if sending it has to wait for socket buffer space more than this number of times."""
-_LARGE_BYTES = 2**22
+LARGE_BYTES = 2**22
 _WRITE_TIMEOUT = struct.pack("@ll", 0, 250_000)
 """The socket's send timeout, 250 ms.
 
@@ -51,7 +51,8 @@ def until_large_send[T](
     """Run a psycopg generator until it finishes, or until it turns out to be sending a large statement."""
     writes = 0
     try:
-        state = gen.send(Ready.NONE) if resume else next(gen)
+        # The thread may have read results, which the socket will therefore not announce.
+        state = gen.send(Ready.R) if resume else next(gen)
         while True:
             writes = writes + 1 if state & WAIT_W else 0
             if writes > _PARTIAL_WRITES and not LIBPQ_SPLITS_WRITES and has_unsent_data():
@@ -63,16 +64,18 @@ def until_large_send[T](
 
 
 @contextmanager
-def sending_in_thread(pgconn: PGconn) -> Generator[Future[None]]:
+def sending_in_thread(pgconn: PGconn, *, until_result: bool = False) -> Generator[Future[None]]:
     """Send the contents of libpq's output buffer in a thread, and yield the future to wait for.
 
     The `with` block must not use the connection. If the block exits before the future is done, the socket is shut down.
+    With `until_result`, the thread also ends when an earlier statement of the pipeline has a result.
     """
     flush = _flush_without_gil(pgconn)
 
     def send() -> None:
         while flush() == 1:  # libpq reports any send error later, when the response is read.
-            pass
+            if until_result and not pgconn.is_busy():
+                return
 
     with socket.socket(fileno=socket.dup(pgconn.socket)) as duplicate:
         duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _WRITE_TIMEOUT)
@@ -85,7 +88,7 @@ def sending_in_thread(pgconn: PGconn) -> Generator[Future[None]]:
 
 
 def are_large(values: Sequence[Buffer | None]) -> bool:
-    return sum(len(value) for value in values if value is not None) > _LARGE_BYTES
+    return sum(len(value) for value in values if value is not None) > LARGE_BYTES
 
 
 @contextmanager

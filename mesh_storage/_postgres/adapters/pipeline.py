@@ -1,5 +1,6 @@
 """Encode the batches of one round trip, and pair the results of libpq's pipeline with them."""
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -7,36 +8,75 @@ from psycopg.abc import Buffer, PQGen
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGconn, PGresult
 
+from mesh_storage._postgres.adapters.large_sends import LARGE_BYTES
 from mesh_storage._postgres.adapters.prepared import Prepared, pipeline_result
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.query_plans import Commands
 
 _ROWS = ExecStatus.TUPLES_OK.value
 _DONE = ExecStatus.COMMAND_OK.value
+_MAX_EXECUTIONS = 1000
+_MAX_BYTES = 2**20
+"""The size of the values after which a round trip ends.
+
+libpq moves its unsent data after each partial write, which takes quadratic time, and it never shrinks its buffer.
+"""
 
 type _Types = tuple[int, ...] | None
 type _Run = tuple[_Types, Any, list[Sequence[Buffer | None]]]
 """The parameter types and formats that consecutive executions share, and the encoded values of each."""
 
 
+class RoundTrip:
+    """The executions that travel together. They are encoded only now, so that memory does not grow with the batches."""
+
+    def __init__(self, *, is_limited: bool) -> None:
+        self.parts: list[EncodedPart] = []
+        self.count = 0
+        """The number of executions."""
+        self.is_full = False
+        self._is_limited = is_limited
+        self._room = _MAX_BYTES if is_limited else math.inf
+
+    def add(self, batch: Batch, prepared: Prepared) -> None:
+        """Encode the executions of a batch that have no result yet, until the round trip is full."""
+        start = len(batch.results)
+        end = start + _MAX_EXECUTIONS - self.count if self._is_limited else None
+        part = EncodedPart(batch, prepared)
+        transformer = prepared.transformer
+        executions: list[Sequence[Buffer | None]] = []
+        types: _Types = None
+        for parameters in batch.parameter_sets[start:end]:
+            values = prepared.dump(parameters, prepared.formats)
+            size = 0
+            for value in values:  # For a few values, this loop is faster than `sum`.
+                if value is not None:
+                    size += len(value)
+            self._room -= size
+            # A thread sends a very large row, and cannot read the results of earlier statements meanwhile.
+            if size > LARGE_BYTES and self.count and self._is_limited:
+                break
+            if transformer.types != types or not executions:
+                types = transformer.types
+                executions = []
+                part.runs.append((types, transformer.formats, executions))
+            executions.append(values)
+            self.count += 1
+            if self._room <= 0:
+                break
+        if executions:
+            self.parts.append(part)
+        self.is_full = self._is_limited and (self._room <= 0 or self.count == _MAX_EXECUTIONS)
+
+
 class EncodedPart:
     """The executions of a batch that travel in one round trip."""
 
-    def __init__(self, batch: Batch, prepared: Prepared, parameter_sets: Sequence[Sequence[Any]]) -> None:
+    def __init__(self, batch: Batch, prepared: Prepared) -> None:
         self.batch = batch
         self.prepared = prepared
         self.was_prepared = bool(prepared.names)
         self.runs: list[_Run] = []
-        transformer = prepared.transformer
-        executions: list[Sequence[Buffer | None]] = []
-        types: _Types = None
-        for parameters in parameter_sets:
-            values = prepared.dump(parameters, prepared.formats)
-            if transformer.types != types or not executions:
-                types = transformer.types
-                executions = []
-                self.runs.append((transformer.types, transformer.formats, executions))
-            executions.append(values)
 
     def choose_commands(self) -> tuple[Commands, Commands]:
         """Return the commands that apply and restore the planner settings, unless the server has cached the plans."""

@@ -25,6 +25,10 @@ __all__ += ["HookedConnection", "observing_requests", "reading_buffered_data"]
 
 _IDLE = TransactionStatus.IDLE.value
 _ERROR = ExecStatus.FATAL_ERROR.value
+_PROMPT_READS = 16
+"""How many times a pipeline reads at once. A short one thus never pauses."""
+_MAX_PAUSE_S = 0.004
+"""A Unix-domain socket holds about 270 results, after which the server would have to wait."""
 
 
 @contextmanager
@@ -103,6 +107,27 @@ def reading_buffered_data[T](gen: PQGen[T], is_readable: Callable[[], object]) -
         while True:
             if state == WAIT_R and not is_readable():
                 state = gen.send(READY_R)
+            state = gen.send((yield state) or Ready.NONE)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+
+
+def pausing_between_reads[T](gen: PQGen[T], pause: Callable[[float], None]) -> PQGen[T]:
+    """Run the generator of a pipeline, and let results accumulate before each read.
+
+    The server sends each result separately. Waking up for each would add much to the CPU time of a small update.
+    """
+    started = clock.now()
+    reads = 0
+    try:
+        state = next(gen)
+        while True:
+            if state == WAIT_R:
+                reads += 1
+                if reads > _PROMPT_READS:
+                    # The pause may outlast the last statement, so it is a small part of the time so far.
+                    pause(min((clock.now() - started) / 4, _MAX_PAUSE_S))
             state = gen.send((yield state) or Ready.NONE)
     except StopIteration as end:
         result: T = end.value

@@ -1,6 +1,7 @@
 """Wait for the server in a thread, using psycopg's own wait function."""
 
 import select
+import time
 
 from mesh_storage._postgres.adapters.psycopg_calls import wait, wait_poll
 
@@ -14,6 +15,10 @@ class SocketWaiter:
     def __init__(self) -> None:
         # psycopg chooses its function at import. If gevent has patched since then, it would block all greenlets.
         self.wait = wait_poll if select.select.__module__.startswith("gevent") else wait
+
+    def pause(self, seconds: float) -> None:
+        """Ignore the socket for a moment. Only the generator of the current wait may call this."""
+        time.sleep(seconds)
 
     def close(self) -> None:
         """Do nothing. Only the async API has to unregister the socket from an event loop."""

@@ -8,13 +8,15 @@ from typing import Any, Protocol
 from mesh_storage._citus.shard_map import IS_DISTRIBUTED, ShardMap
 from mesh_storage._citus.worker_calls import DELIVERY_NUMBERS
 from mesh_storage._nodes.sql import MERGE_MANY, MERGE_ROWS, NODE_STATES
-from mesh_storage._postgres.statement import InsertTemplate, Parameters, Row, Statement, Step
+from mesh_storage._postgres.statement import InsertTemplate, Parameters, Row, Statement, Step, split_arrays
+from mesh_storage._queue import large_sends
 from mesh_storage._queue.handlers import identify_lease
 from mesh_storage._queue.sql import ack, claim, delete, enqueue, outcomes, settle, store
 from mesh_storage._queue.sql import citus as citus_sql
 from mesh_storage._queue.sql.enqueue import NO_SUCH_KEY
 from mesh_storage._queue.types import Delivery, get_message_id
 from mesh_storage.aio._citus.shards import load_shard_map
+from mesh_storage.aio._postgres.pipelines import fetch_in_parts
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 
@@ -101,13 +103,14 @@ class AsyncServerWriter(AsyncWriter):
         self._transaction = transaction
 
     async def put_states(self, columns: Columns) -> list[Row]:
-        return await self._transaction.fetch_all(NODE_STATES.put_many, columns)
+        return await fetch_in_parts(self._transaction, NODE_STATES.put_many, split_arrays(columns, ["value"]))
 
     async def merge_states(self, columns: Columns) -> list[Row]:
-        return await self._transaction.fetch_all(MERGE_MANY, columns)
+        return await fetch_in_parts(self._transaction, MERGE_MANY, split_arrays(columns, ["value"]))
 
     async def store_many(self, columns: Columns) -> int:
-        return await self._count(store.STORE_MANY, store.arrays(columns))
+        parts = split_arrays(store.arrays(columns), ["content"])
+        return sum(count for (count,) in await fetch_in_parts(self._transaction, store.STORE_MANY, parts))
 
     async def send(self, values: Parameters, options: Parameters) -> Row | None:
         to_others = options["receivers"] != [values["to_node"]]
@@ -124,8 +127,16 @@ class AsyncServerWriter(AsyncWriter):
         return await self._transaction.fetch_one(enqueue.send_stored(keyed="key" in options), {**values, **options})
 
     async def send_many(self, columns: Columns, positions: dict[str, int], options: Parameters) -> int:
-        order = [positions[message_id] for message_id in columns["id"]]
-        return await self._count(enqueue.SEND_MANY, {**store.arrays(columns), "position": order, **options})
+        parts = split_arrays(store.arrays(columns), ["content"])
+        if len(parts) == 1:
+            order = [positions[message_id] for message_id in columns["id"]]
+            return await self._count(enqueue.SEND_MANY, {**parts[0], "position": order, **options})
+        stored = await fetch_in_parts(self._transaction, large_sends.STORE, parts)
+        if stored:
+            stored.sort(key=lambda row: positions[row[0]])
+            ids, receivers = map(list, zip(*stored, strict=True))
+            await self._transaction.execute(large_sends.QUEUE, {"id": ids, "to_node": receivers, **options})
+        return len(stored)
 
     async def send_many_stored(self, keys: list[Row], positions: dict[str, int], options: Parameters) -> int:
         rows = sorted((message_id, receiver, positions[message_id]) for receiver, message_id in keys)

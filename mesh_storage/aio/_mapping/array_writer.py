@@ -20,7 +20,8 @@ from mesh_storage._mapping.session.stale_versions import StaleVersions
 from mesh_storage._mapping.write_values import Names, find_differences, preparer_of, record_omitted
 from mesh_storage._mapping.writes import arrays
 from mesh_storage._mapping.writes.new_objects import are_constructed
-from mesh_storage._postgres.statement import Row
+from mesh_storage._postgres.statement import Parameters, Row, Statement
+from mesh_storage.aio._postgres.pipelines import fetch_in_parts
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._session.session import session_of
 from mesh_storage.errors import Committed, MeshStorageError
@@ -45,7 +46,7 @@ class AsyncArrayWriter[M]:
         self._model = model
 
     async def add(self, entities: list[M]) -> list[M]:
-        rows = await self._transaction.fetch_all(*arrays.insert(self._model, entities))
+        rows = await self._execute(*arrays.insert(self._model, entities))
         by_id = {row[0]: row for row in self._model.read(rows)}
         if len(rows) < len(entities):
             message = f"a trigger skipped the insert of a {self._model.name}, so the call cannot return its row"
@@ -146,8 +147,11 @@ class AsyncArrayWriter[M]:
 
     async def _write(self, statements: list[Bound]) -> dict[str, Row]:
         """Execute the statements, and return their rows by id."""
-        results = [await self._transaction.fetch_all(*statement) for statement in statements]
+        results = [await self._execute(*statement) for statement in statements]
         return {row[0]: row for rows in results for row in self._model.read(rows)}
+
+    async def _execute(self, statement: Statement, parameters: Parameters) -> list[Row]:
+        return await fetch_in_parts(self._transaction, statement, arrays.split(self._model, parameters))
 
     async def _find(self, by: Names, keys: list[dict[str, Any]]) -> dict[int, Row]:
         """Return the stored rows by the index of their key."""

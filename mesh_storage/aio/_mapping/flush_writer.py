@@ -18,6 +18,7 @@ from mesh_storage._mapping.session.matching import (
     Found,
     check_class,
     find_changed_values,
+    find_restricted_table,
     find_stored,
     get_row_key,
     lock_differing,
@@ -30,7 +31,13 @@ from mesh_storage.aio._mapping.statements import AsyncSessionCalls, fail_partial
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._session.savepoint import savepoint
 from mesh_storage.aio._session.session import AsyncJoinedSession, session_of
-from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
+from mesh_storage.errors import (
+    AlreadyExistsError,
+    ConfigurationError,
+    ConflictError,
+    InvalidInputError,
+    MeshStorageError,
+)
 
 _PUT_ATTEMPTS = 5
 
@@ -239,8 +246,19 @@ class AsyncFlushWriter[M]:
             if not deleted:
                 return
             pending = deleted
-        message = f"a {self._model.name} was repeatedly deleted by another transaction during put; retry"
-        raise self._transaction.fail(ConflictError(message, retryable=True))
+        raise self._transaction.fail(await self._explain_missed_rows())
+
+    async def _explain_missed_rows(self) -> MeshStorageError:
+        """Return the error for rows that each search has found, but that were missing when the call locked them."""
+        name = self._model.name
+        if table := await self._write(lambda session: find_restricted_table(session, self._model)):
+            return ConfigurationError(
+                f"a row-level security policy on {table} lets this role read the {name}, but not update it; use a "
+                "role or tenant that may update the row, or change the policy"
+            )
+        return ConflictError(
+            f"a {name} was repeatedly deleted by another transaction during put; retry", retryable=True
+        )
 
     def _match(
         self, session: AsyncJoinedSession, entities: list[M], by: Names, *, nulls_count: bool

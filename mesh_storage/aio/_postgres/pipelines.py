@@ -1,13 +1,27 @@
-"""Send several writes of a transaction in one round trip. No function here flushes or refreshes its session."""
+"""Send several writes of a transaction in few round trips.
 
+Only `fetch_in_parts` flushes and refreshes the transaction's session.
+"""
+
+from collections import deque
 from collections.abc import Sequence
 
 import psycopg
 
-from mesh_storage._postgres.batches import Batch, split_round_trips
+from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.statement import Parameters, Plan, Row, Statement, Step
 from mesh_storage._postgres.transaction.states import WITH_EVENTS
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
+
+
+async def fetch_in_parts(transaction: AsyncTransaction, statement: Statement, parts: list[Parameters]) -> list[Row]:
+    """Execute a write for each result of `split_arrays` atomically, and return all rows."""
+    if len(parts) > 1:
+        transaction.require_transaction()
+    rows: list[Row] = []
+    for parameters in parts:
+        rows += await transaction.fetch_all(statement, parameters)
+    return rows
 
 
 async def fetch_each(
@@ -32,7 +46,7 @@ async def fetch_together(transaction: AsyncTransaction, steps: list[Step]) -> li
     batches = [Batch(statement, [statement.numbered.values(parameters)]) for statement, parameters in steps]
 
     async def send(before: tuple[bytes, ...]) -> list[list[Row]]:
-        await connection.run_batches([(batch, batch.parameter_sets) for batch in batches], before)
+        await connection.run_batches(batches, before, is_limited=False)
         return [batch.results[0] for batch in batches]
 
     if transaction.checkout.needs_begin:
@@ -55,9 +69,13 @@ async def send_batches(transaction: AsyncTransaction, batches: Sequence[Batch]) 
 
 async def _send_batches(transaction: AsyncTransaction, batches: Sequence[Batch]) -> Exception | None:
     connection = transaction.connection
+    pending = deque(batches)
     try:
-        for parts in split_round_trips(batches):
-            await connection.run_batches(parts, await transaction.begin_commands())
+        while pending:
+            if pending[0].is_complete:
+                pending.popleft()
+            else:
+                await connection.run_batches(pending, await transaction.begin_commands())
     except psycopg.Error as error:
         return error
     finally:

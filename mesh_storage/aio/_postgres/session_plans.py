@@ -1,13 +1,21 @@
-"""Give the statements that the Session sends for the library's tables the planner settings of `query_plans.py`."""
+"""Give the statements that the Session sends for the library's tables the planner settings of `query_plans.py`.
+
+The same hook limits the size of the statements with which SQLAlchemy inserts many rows.
+"""
 
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
+from sqlalchemy.engine.interfaces import ExecuteStyle
+
 from mesh_storage._adapters.sqlalchemy.shared_defaults import CopyingContext
+from mesh_storage._postgres.row_sizes import limit_page_size, refers_ahead
 from mesh_storage._postgres.statement import FORCES_PLAN, Plan, Statement
 from mesh_storage.aio._concurrency.primitives import call_back
 from mesh_storage.models.table_names import TABLES
+
+_PAGE_SIZE = "insertmanyvalues_page_size"
 
 
 @cache
@@ -28,6 +36,8 @@ class AsyncPlanningContext(CopyingContext):
 
     def pre_exec(self) -> None:
         super().pre_exec()
+        if self.execute_style is ExecuteStyle.INSERTMANYVALUES:
+            self._limit_page_size()
         connection: Any = self.root_connection.connection.driver_connection
         table = self.execution_options.get(FORCES_PLAN) or (connection.is_flushing and self._find_flushed_table())
         if not table:
@@ -50,6 +60,15 @@ class AsyncPlanningContext(CopyingContext):
         if self._restore:
             connection: Any = self.root_connection.connection.driver_connection
             call_back(connection.command(b"; ".join(self._restore)))
+
+    def _limit_page_size(self) -> None:
+        compiled: Any = self.compiled
+        rows: Any = self.parameters
+        columns = {name: [row.get(name) for row in rows] for name in rows[0]}
+        configured = self.execution_options.get(_PAGE_SIZE, self.dialect.insertmanyvalues_page_size)
+        size = limit_page_size(columns.values(), configured)
+        if size < configured and not refers_ahead(compiled.statement.table, columns):
+            self.execution_options = self.execution_options.union({_PAGE_SIZE: size})
 
     def _find_flushed_table(self) -> str | None:
         """Return the library table of a write that needs the settings, for example to check foreign keys."""

@@ -81,6 +81,16 @@ class AsyncSocketWaiter:
             self._watch_for(WAIT_R)
         return result
 
+    def pause(self, seconds: float) -> None:
+        """Ignore the socket for a moment. Only the generator of the current wait may call this."""
+        if self._loop is not None:
+            self._loop.remove_reader(self._socket)
+            self._loop.call_later(seconds, self._end_pause, self._loop)
+
+    def _end_pause(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self._loop is loop:  # The connection may have been closed meanwhile.
+            loop.add_reader(self._socket, self._resume, READY_R)
+
     def close(self) -> None:
         """Unregister the socket from the event loop. The next wait registers it again."""
         if self._timer is not None:

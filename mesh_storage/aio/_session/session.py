@@ -34,6 +34,7 @@ from mesh_storage._adapters.sqlalchemy.object_state import undelete
 from mesh_storage._mapping.allowlist import WRITES
 from mesh_storage._mapping.detached_objects import ARGUMENT, REJECTED
 from mesh_storage._mapping.edit_listeners import watch_edits
+from mesh_storage._mapping.mutation_tracking import changed_since_read
 from mesh_storage._mapping.related_objects import LoadedRelationships
 from mesh_storage._mapping.session import writing
 from mesh_storage._mapping.session.arguments import hiding_omitted, list_doubtful
@@ -48,6 +49,7 @@ from mesh_storage._mapping.session.session_class import SESSION_EVENTS
 from mesh_storage._mapping.session.shared_values import copy_shared_documents
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
+from mesh_storage._util.nested_sizes import check_nested_size
 from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
 from mesh_storage.aio._postgres.commit import commit
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -363,6 +365,10 @@ class AsyncJoinedSession(HookedSession):
         outside = [state for state in given if state.session is not self]
         if load:
             self.check_outside_objects(list_doubtful(objects, self.outdated, outside))
+        else:  # The merge records the values as stored, although no write has checked their sizes.
+            for state in outside:
+                for name in changed_since_read(state):
+                    check_nested_size([state.dict[name]], f"{state.class_.__name__}.{name}")
         # SQLAlchemy finds the changes by comparing with the session's objects, so those must show the current rows.
         if load and self.outdated.columns:
             keys = (member.key or member.mapper.identity_key_from_instance(member.obj()) for member in given)

@@ -6,8 +6,9 @@ from mesh_storage._call_modes import autocommits, reads
 from mesh_storage._kv.sql import ROUTING_TABLE, key_range
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import values_by_key
-from mesh_storage._postgres.statement import Plan, Statement
+from mesh_storage._postgres.statement import Plan, Statement, split_arrays
 from mesh_storage.aio._kv import AsyncVersionedRepository
+from mesh_storage.aio._postgres.pipelines import fetch_in_parts
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON, RoutingEntry
 
@@ -57,7 +58,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
 
     @autocommits
     async def put_many(self, routes: Mapping[str, JSON]) -> list[RoutingEntry]:
-        """Store the routes to many destinations in one statement."""
+        """Store the routes to many destinations atomically."""
         return await self._put_many_by(self._statements.put_many, routes)
 
     @reads
@@ -85,7 +86,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
             _DELETE_OTHERS_IN_RANGE if prefix else _DELETE_OTHERS, {"kept": arrays["key"], **bounds}
         )
         if routes:
-            await transaction.execute(_PUT_CHANGED, arrays)
+            await fetch_in_parts(transaction, _PUT_CHANGED, split_arrays(arrays, ["value"]))
 
     async def delete_prefix(self, prefix: str) -> int:
         """Delete the routes whose destination starts with `prefix`, and return how many were deleted.

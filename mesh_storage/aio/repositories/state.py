@@ -58,7 +58,7 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
 
     @autocommits
     async def put_many(self, entries: Mapping[str, bytes], *, ttl: Duration | None = None) -> list[StateEntry]:
-        """Store many values in one statement. They expire `ttl` from now, or never if `ttl` is None."""
+        """Store many values atomically. They expire `ttl` from now, or never if `ttl` is None."""
         return await self._put_many_until(entries, ttl)
 
     @locks
