@@ -55,6 +55,7 @@ _NO_ADDRESS = re.compile(rf"range|pool|prefix|block|scope|broadcast|(start|end)(
 """Matches the headers of ranges and version numbers, whose values may look like addresses."""
 _MAYBE_OWN = re.compile(r"network|(back|front)[ _-]?end|loopback.*|dns[ _-]?name")
 """Matches the words that prevent a guess, although the addresses under them may belong to the rows."""
+_ADDRESS_HINT = re.compile(r"\d\.\d+\.\d+\.\d|:[\da-fA-F]*:")
 _DNS_HEADER = re.compile(r"fqdn|(dns|host)name")
 _SECOND_ADDRESS = re.compile(r"bmc|ipmi|^ilo|drac|oob|^old|old$|^prev|former|backup")
 _OTHER_SUBJECT = re.compile(r"^(vm|guest|virtualmachine|instance|container|pod)(name)?$|^neighbou?r(?!s|count)")
@@ -218,6 +219,8 @@ class ColumnMapping:
 
     def _choose(self, name: str, headers: list[str]) -> None:
         filled = [header for header in headers if self._table.samples[header]] or headers
+        if name == "name":  # Next to `device_name`, the IP addresses under `hostname` are what a tool connects to.
+            filled = [header for header in filled if not self._has_host_addresses(header)] or filled
         if len(filled) <= 1 or not (self._table.samples[filled[0]] or name in self._own):
             self.headers.update((name, header) for header in filled[:1])
         elif not (self._is_ours and name in self.guessed):
@@ -326,6 +329,9 @@ class ColumnMapping:
 
     def _has_hosts(self, header: str) -> bool:
         return normalized(header) in _HOST_HEADERS and has_addresses(self._table.samples[header], is_host)
+
+    def _has_host_addresses(self, header: str) -> bool:
+        return normalized(header) in _HOST_HEADERS and has_addresses(self._table.samples[header])
 
     def is_address_as_name(self, name: str) -> bool:
         """Return whether a node's name is also its address. Under a header such as `Name`, a dot proves nothing."""
@@ -493,6 +499,16 @@ def may_be_own_address(header: str) -> bool:
     """Return whether a header such as `ip_or_subnet`, `IP/Mask` or `Network Address` may have the rows' addresses."""
     parts = re.split(r"[/(&+]|[ _](?:or|and)[ _]", header.lower())
     return any(is_own_address(_MAYBE_OWN.sub("", part)) for part in parts if part)
+
+
+def find_unread_address(row: Row) -> str | None:
+    """Return the header of a cell that mentions an address which may be the row's own, or its second one."""
+    if not _ADDRESS_HINT.search(str([*row.cells.values()])):  # This spares most rows of a large graph the parsing.
+        return None
+    for header, cell in row.cells.items():
+        if (may_be_own_address(header) or _SECOND_ADDRESS.search(normalized(header))) and mentions_address(cell):
+            return header
+    return None
 
 
 def _is_familiar(kind: Kind, header: str) -> bool:

@@ -37,7 +37,8 @@ from mesh_storage.topology.records import (
     show_option,
 )
 from mesh_storage.topology.row_conversion import NO_ADDRESS
-from mesh_storage.topology.row_validation import Collector, find_siblings, match_suffixes
+from mesh_storage.topology.row_validation import Collector
+from mesh_storage.topology.suffixes import find_siblings, match_suffixes
 
 CHUNK_SIZE = 2000
 type _Link = tuple[str, str, Record]
@@ -50,6 +51,10 @@ _IN_A_MESH = "names match existing nodes of a mesh: {}; pass --mesh to import th
 _ALSO_IN_A_MESH = "names match the node without a mesh, but also exist in a mesh: {}; pass --mesh to choose the mesh"
 _OTHER_NAME = "nodes are stored under another of their attributes: {}; choose the name with --column name=HEADER"
 _PADDED = "new meshes or nodes have spaces around their names: {}; remove the spaces to match the names without them"
+_UNCERTAIN = (
+    "several nodes are called {}, and the file changes them or their routes, but it is unclear which stored node is "
+    "which; give each its stored name, such as {}, and each new one a name of its own, or import into a new --mesh"
+)
 _PREVIEW_ROWS = 10
 """The number of added rows, and of changed rows, that the preview shows for each table."""
 
@@ -113,7 +118,10 @@ class ImportPlan:
         self._new_ids = {kind: iter(new_ids(SINGULAR[kind], len(getattr(topology, kind)))) for kind in KINDS}
         self._plan_meshes()
         siblings = self._read_nodes()
-        self._renamed = match_suffixes(topology.nodes, siblings, self._find_address)
+        self._renamed, self._uncertain_names = match_suffixes(topology.nodes, siblings, self._find_address)
+        self._uncertain: dict[str, Record] = {}
+        """The records of the nodes that may be paired with the wrong stored node, by id."""
+        self._refused_names: set[str] = set()
         self._match_other_names()
         self._plan_nodes()
         self._plan_routes()
@@ -141,7 +149,8 @@ class ImportPlan:
     def _read_nodes(self) -> dict[str, list[str]]:
         """Read the nodes that the file may mean. Return the names to which an earlier import has added suffixes."""
         topology = self._topology
-        stems = {node.repeated_name or node.values["name"] for node in topology.nodes if node.is_lenient}
+        may_repeat = (node for node in topology.nodes if node.is_lenient or topology.address_defaults_to_name)
+        stems = {node.repeated_name or node.values["name"] for node in may_repeat}
         suffixed = sa.select(Node.name).where(Node.name.like("% (%)"))
         siblings = find_siblings(stems, self._uow.session.scalars(suffixed) if stems else ())
         names = {record.values["name"] for record in topology.nodes}
@@ -196,14 +205,14 @@ class ImportPlan:
                 self._problem(record, "name", f"{quoted(name)} is already listed in {seen[matches[0]['id']].location}")
             elif matches:
                 seen[matches[0]["id"]] = record
-                self._in_file[record.values["name"]].append(matches[0])
-                self._compare("nodes", matches[0], self._drop_guesses(record, matches[0], values))
+                is_changed = self._compare("nodes", matches[0], self._drop_guesses(record, matches[0], values))
+                self._pair_node(record, matches[0], is_written=is_changed)
                 if mesh is _ANY_MESH and matches[0]["mesh_id"] is not None:
                     self._notes[_IN_A_MESH].append(name)
                 elif mesh is _ANY_MESH and len(self._nodes[name]) > 1:
                     self._notes[_ALSO_IN_A_MESH].append(name)
             elif "ip_address" not in values and not self._may_use_name_as_address(record):
-                remedy = self._address_remedy or Remedy(NO_ADDRESS, (LENIENT,))
+                remedy = self._advise_address(record)
                 self._problem(
                     record, "ip_address", f"a value is required for a new node; {remedy.text}", *remedy.options
                 )
@@ -215,9 +224,34 @@ class ImportPlan:
                 added = self._add("nodes", {"ip_address": drop_prefix_length(name), **values, "mesh_id": mesh_id})
                 self._nodes[name][mesh_id] = added
                 seen[added["id"]] = record
-                self._in_file[record.values["name"]].append(added)
+                self._pair_node(record, added, is_written=True)
         if all(node["mesh_id"] for node in self.changes["nodes"].added):
             self._notes.pop(_IN_A_MESH, None)
+
+    def _advise_address(self, record: Record) -> Remedy:
+        """Return the remedy for a new node without an address. It never replaces an unread address with the name."""
+        remedy = self._address_remedy or Remedy(NO_ADDRESS, (LENIENT,))
+        if record.unread_address is None or {*remedy.options}.isdisjoint((LENIENT, choose_column("ip_address"))):
+            return remedy
+        return Remedy(f"{quoted(record.unread_address)} seems to have one; {remedy.text}")
+
+    def _pair_node(self, record: Record, node: Values, *, is_written: bool) -> None:
+        """Record which stored or new node a row of the file stands for."""
+        self._in_file[record.values["name"]].append(node)
+        if (record.values.get("mesh"), record.values["name"]) in self._uncertain_names:
+            self._uncertain[node["id"]] = record
+        if is_written:
+            self._check_identity(node["id"])
+
+    def _check_identity(self, *node_ids: str) -> None:
+        """Refuse to write a node or its route, if the row may mean another of the stored nodes with its name."""
+        for node_id in node_ids:
+            if (record := self._uncertain.get(node_id)) is None:
+                continue
+            name = self._uncertain_names[record.values.get("mesh"), record.values["name"]]
+            if name not in self._refused_names:
+                self._refused_names.add(name)
+                self._problem(record, "name", _UNCERTAIN.format(quoted(name), quoted(f"{name} (2)")))
 
     def _matches(self, name: str, mesh: Any) -> list[Values]:
         """Return the nodes that a name may refer to. If the file names no mesh, a node without a mesh is preferred."""
@@ -247,7 +281,7 @@ class ImportPlan:
             remedy = (
                 "import it first; --create-nodes adds it with its name as the address, and --lenient skips the route"
             )
-            options = (LENIENT,) if self._create_nodes else (CREATE_NODES, LENIENT)
+            options = () if self._create_nodes else (CREATE_NODES,)
             self._problem(record, end, f"there is no node {quoted(name)}{place}; {remedy}", *options)
         return None
 
@@ -289,9 +323,11 @@ class ImportPlan:
                 ):
                     if match is None:
                         self._add("routes", values)
+                        self._check_identity(*pair)
                     else:
                         del values["source_node_id"], values["target_node_id"]
-                        self._compare("routes", match, self._drop_guesses(record, match, values))
+                        if self._compare("routes", match, self._drop_guesses(record, match, values)):
+                            self._check_identity(*pair)
 
     def _read_routes(self, pairs: list[tuple[str, str]]) -> dict[tuple[str, ...], list[Values]]:
         """Return the stored routes between the pairs of nodes, in both directions."""
@@ -346,12 +382,13 @@ class ImportPlan:
             remedy = f"{show_option(options[0])} changes it, and " if options else ""
             self._problem(record, name, f"{problem}; {remedy}--lenient keeps it", *options, LENIENT)
 
-    def _compare(self, kind: Kind, stored: Values, values: Values) -> None:
+    def _compare(self, kind: Kind, stored: Values, values: Values) -> bool:
+        """Plan the update of a stored row, and return whether it needs one."""
         changes = self.changes[kind]
         new = {name: value for name, value in values.items() if stored[name] != value}
         if not new:
             changes.unchanged += 1
-            return
+            return False
         if len(changes.changed) < _PREVIEW_ROWS:
             self.preview.append(RowChange(kind, self._describe(stored), {name: stored[name] for name in new}, {**new}))
         labels = None
@@ -360,6 +397,7 @@ class ImportPlan:
             after = new.pop("labels")
             labels = {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
         changes.changed.append(Update(stored["id"], new, labels))
+        return True
 
     def _describe(self, row: Values) -> str:
         return row.get("name") or f"{self._names[row['source_node_id']]} -> {self._names[row['target_node_id']]}"

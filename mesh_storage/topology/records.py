@@ -64,6 +64,8 @@ class Record:
     """The headers to pass as `columns` to confirm the guesses, by column name."""
     has_address_as_name: bool = False
     """Whether the node's name is an IP address or a DNS name, which a new node gets if it has no other address."""
+    unread_address: str | None = None
+    """For a node without an address, the header of a cell that seems to contain one."""
 
 
 @dataclass

@@ -1,13 +1,9 @@
 """Combine the tables of all files into one topology with unique node names, and collect all of its problems."""
 
-import re
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections import defaultdict
 from dataclasses import replace
-from itertools import count
 from typing import Any
 
-from mesh_storage.models.base import NAME_LENGTH
 from mesh_storage.topology.column_mapping import ColumnMapping
 from mesh_storage.topology.columns import COLUMNS, count_rows, list_examples, mentions_address, quoted
 from mesh_storage.topology.records import (
@@ -28,6 +24,7 @@ from mesh_storage.topology.records import (
     unreadable,
 )
 from mesh_storage.topology.row_conversion import Findings, Flaw, RowConverter
+from mesh_storage.topology.suffixes import NodeKey, add_suffixes
 
 type NodesById = dict[str, Record | None]
 """None marks an id that several nodes have."""
@@ -37,7 +34,7 @@ _AMBIGUOUS_END = Flaw(
     options=(),
 )
 _UNDECLARED = Flaw(
-    "there is no node {value}; declare it; --lenient skips the route", "skipped {rows} to undeclared nodes"
+    "there is no node {value}; declare it; --lenient skips the route", "skipped {rows} to undeclared nodes", options=()
 )
 _LOOP = Flaw("the route leads from {value} to itself; --lenient skips it", "skipped {rows} from a node to itself")
 _CONFLICT = Flaw(
@@ -45,12 +42,6 @@ _CONFLICT = Flaw(
     "chose one of two values for {rows} that an earlier file or sheet lists",
     options=(),
 )
-
-type NodeKey = tuple[Any, str]
-"""The name of a node's mesh, and the node's name."""
-_SUFFIX = re.compile(r" \(([1-9][0-9]{0,6})\)$")
-_STEM_LENGTH = NAME_LENGTH - len(" (1234567)")
-"""The length of the part of a name that no suffix replaces."""
 
 
 class Collector:
@@ -162,11 +153,11 @@ class Collector:
         self._check_options_were_used()
         has_addresses = self.address_remedy or any("ip_address" in node.values for node in self.topology.nodes)
         if self.topology.nodes and self._has_only_graphs and not has_addresses:
-            self.address_remedy = self._advise_for_ids()
+            self.address_remedy = self._advise_for_graph()
             self.topology.address_defaults_to_name |= self.address_remedy is None
         if not self.options.is_lenient:
             self._reject_repeated_names()
-        if renamed := _add_suffixes(self.topology.nodes):
+        if renamed := add_suffixes(self.topology.nodes):
             self.topology.warnings.append(
                 f"added a suffix to {count_rows(len(renamed), 'nodes')} whose name was taken: {list_examples(renamed)}"
             )
@@ -182,14 +173,18 @@ class Collector:
         if warnings and not (self.problems or any(getattr(self.topology, kind) for kind in KINDS)):
             self.problems.append(ALL_SKIPPED)
 
-    def _advise_for_ids(self) -> Remedy | None:
-        """Return the remedy for missing addresses, if ids such as `10.0.0.1:179` contain them."""
+    def _advise_for_graph(self) -> Remedy | None:
+        """Return the remedy for missing addresses, if ids such as `10.0.0.1:179` or other values contain some."""
         if self.options.columns.get("ip_address") == "":
             return None
-        if not any(mentions_address(node_id) for ids in self._ids.values() for node_id in ids):
-            return None
         otherwise = f"{choose_column('ip_address')} uses the names instead"
-        return Remedy(f"the ids have addresses among other text; give them a column; {otherwise}")
+        if any(mentions_address(node_id) for ids in self._ids.values() for node_id in ids):
+            return Remedy(f"the ids have addresses among other text; give them a column; {otherwise}")
+        for node in self.topology.nodes:
+            if node.unread_address is not None:
+                cause = f"{quoted(node.unread_address)} of {node.location} has an address"
+                return Remedy(f"{cause}; give the addresses a column; {otherwise}")
+        return None
 
     def _reject_repeated_names(self) -> None:
         """Reject the nodes whose name is taken, unless they have their own ids in a graph without addresses."""
@@ -297,93 +292,3 @@ def _register(ids: NodesById, node_id: str, node: Record | None) -> None:
 def _is_loop(route: dict[str, Any]) -> bool:
     meshes = {route[name] for name in ("source_mesh", "target_mesh") if name in route}
     return route["source"] == route["target"] and len(meshes) <= 1
-
-
-def _add_suffix(name: str, number: int) -> str:
-    suffix = f" ({number})"
-    return name[: NAME_LENGTH - len(suffix)] + suffix
-
-
-def _read_suffix(name: str) -> int:
-    match = _SUFFIX.search(name)
-    return int(match[1]) if match else 0
-
-
-def _add_suffixes(nodes: list[Record]) -> list[str]:
-    """Number the nodes of a mesh that share a name, by id and then in file order. Return the new names."""
-    taken = Counter((node.values.get("mesh"), node.values["name"]) for node in nodes)
-    groups = defaultdict[NodeKey, list[Record]](list)
-    for node in nodes:
-        if taken[key := (node.values.get("mesh"), node.values["name"])] > 1:
-            groups[key].append(node)
-    renamed: list[str] = []
-    for (mesh, name), group in groups.items():
-        group.sort(key=lambda node: (len(node.id or ""), node.id or ""))
-        candidates = (_add_suffix(name, number) for number in count(2))
-        for node in group:
-            node.repeated_name = name
-            if node is not group[0]:
-                unique = next(candidate for candidate in candidates if (mesh, candidate) not in taken)
-                taken[mesh, unique] = 1
-                node.values["name"] = unique
-                renamed.append(unique)
-    return renamed
-
-
-def find_siblings(names: Iterable[str], stored_names: Iterable[str]) -> dict[str, list[str]]:
-    """Return the stored names that are one of `names` with a suffix, by that name."""
-    by_stem = defaultdict[str, list[str]](list)
-    for stored in stored_names:
-        if _read_suffix(stored) > 1:
-            by_stem[_SUFFIX.sub("", stored)[:_STEM_LENGTH]].append(stored)
-    return {
-        name: [stored for stored in similar if stored == _add_suffix(name, _read_suffix(stored))]
-        for name in names
-        if (similar := by_stem.get(name[:_STEM_LENGTH]))
-    }
-
-
-def match_suffixes(
-    nodes: list[Record], siblings: dict[str, list[str]], find_stored_address: Callable[[Record, str], str | None]
-) -> dict[NodeKey, str]:
-    """Return the names to replace, so that a node keeps the suffix under which its address is stored."""
-    groups = defaultdict[NodeKey, list[Record]](list)
-    for node in nodes:
-        if node.repeated_name is not None or (node.is_lenient and node.values["name"] in siblings):
-            groups[node.values.get("mesh"), node.repeated_name or node.values["name"]].append(node)
-    if not groups:
-        return {}
-    taken = {(node.values.get("mesh"), node.values["name"]) for node in nodes}
-    names: dict[NodeKey, str] = {}
-    for (mesh, name), group in groups.items():
-        wanted = {node.values["name"]: node.values.get("ip_address") for node in group}
-        unlisted = [sibling for sibling in siblings.get(name, ()) if (mesh, sibling) not in taken]
-        stored = {candidate: find_stored_address(group[0], candidate) for candidate in (*wanted, *unlisted)}
-        names |= {(mesh, old): new for old, new in _match_addresses(wanted, stored).items()}
-    return names
-
-
-def _match_addresses(wanted: dict[str, str | None], stored: dict[str, str | None]) -> dict[str, str]:
-    """Return the final name for each name of a group. Both arguments map names to addresses."""
-    rows = _group_by_address(wanted)
-    kept: dict[str | None, list[str]] = {
-        address: names[: len(rows.get(address, ()))] for address, names in _group_by_address(stored).items() if address
-    }
-    used = {name for names in kept.values() for name in names}
-    free = (name for name in sorted(wanted, key=_read_suffix) if name not in used)
-    unmatched = [name for address, names in rows.items() for name in names[len(kept.get(address, ())) :]]
-    for name in sorted(unmatched, key=_read_suffix):
-        kept.setdefault(wanted[name], []).append(next(free))
-    # Rows with the same address take their names in order, so that the next import pairs them in the same way.
-    return {
-        old: new
-        for address, names in rows.items()
-        for old, new in zip(names, sorted(kept[address], key=_read_suffix), strict=True)
-    }
-
-
-def _group_by_address(addresses: dict[str, str | None]) -> dict[str | None, list[str]]:
-    groups: dict[str | None, list[str]] = {}
-    for name in sorted(addresses, key=_read_suffix):
-        groups.setdefault(addresses[name], []).append(name)
-    return groups

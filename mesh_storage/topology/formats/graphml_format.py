@@ -12,7 +12,7 @@ from typing import Any
 from xml.parsers import expat
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.topology.columns import ATTRIBUTES, COLUMNS, quoted
+from mesh_storage.topology.columns import ATTRIBUTES, COLUMNS, mentions_address, quoted
 from mesh_storage.topology.formats import json_format
 from mesh_storage.topology.records import (
     ENDS,
@@ -34,6 +34,8 @@ _MAX_DEPTH = 200
 _FLAGS = {"true": True, "1": True, "false": False, "0": False}
 _STRUCTURE = frozenset({"graph", "node", "edge", "key", "port", "hyperedge"})
 
+_FURTHER_LABEL = "second_label"
+"""The header of a node's further labels that contain addresses. yEd does not declare their meaning."""
 _MESHES = "mesh_storage_meshes"
 NULLS = "null_attributes"
 """GraphML has neither lists nor null values. These attributes hold the meshes as JSON, and the names of null values."""
@@ -57,7 +59,8 @@ class _Element:
     tag: str
     attributes: dict[str, str]
     cells: dict[str, Any] = field(default_factory=dict[str, Any])
-    label: str = ""
+    labels: list[str] = field(default_factory=list[str])
+    """The texts that a drawing shows on the element."""
     arrows: tuple[bool, bool] | None = None
     """Whether yEd draws an arrow at the source and at the target."""
 
@@ -162,8 +165,8 @@ class _GraphParser:
                 header, type_name = self._keys.get((element.tag, key)) or self._keys.get(("", key), (key, "string"))
                 element.cells[header] = self._convert(header, type_name, text)
         elif self._data_depth:
-            if tag in ("NodeLabel", "EdgeLabel", "Label", "Label.Text"):
-                element.label = element.label or " ".join(text.split())
+            if tag in ("NodeLabel", "EdgeLabel", "Label", "Label.Text") and text.strip():
+                element.labels.append(" ".join(text.split()))
         elif tag in _STRUCTURE:
             self._close(self._open.pop())
         self._depth -= 1
@@ -194,8 +197,12 @@ class _GraphParser:
             for header, value in (self._defaults[element.tag] | element.cells).items()
             if value != "" or header not in COLUMNS[kind] or isinstance(COLUMNS[kind][header].default, str)
         }
-        if element.label and not cells.get("label"):
-            cells["label"] = element.label
+        if element.labels and not cells.get("label"):
+            cells["label"] = element.labels[0]
+        if kind == "nodes":
+            further = [label for label in element.labels if label != cells["label"] and mentions_address(label)]
+            if further:
+                cells.setdefault(_FURTHER_LABEL, ", ".join(further))
         cells.update(dict.fromkeys(str(cells.pop(NULLS, "")).split()))
         self._value_count += len(cells)
         check_value_count(self._source, "GraphML", self._value_count, self._size)  # Defaults take no space.
