@@ -13,7 +13,7 @@ import psycopg
 import pytest
 from alembic.script import ScriptDirectory
 
-from mesh_storage import ConfigurationError, backup, schema
+from mesh_storage import ConfigurationError, MeshStorage, Message, backup, schema
 from mesh_storage.backup import overwriting
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.testing import Databases
@@ -30,6 +30,17 @@ def test_alembic_commands_need_only_database_url(url: str) -> None:
     run_alembic(url, "downgrade", "base")
     assert [row for row in legacy.structure(url) if row[1] not in {"mesh_alembic_version", "mesh_revision"}] == []
     run_alembic(url, "upgrade", "head")
+
+
+def test_alembic_downgrade_deletes_data_only_on_request(mesh_storage_url: str) -> None:
+    with MeshStorage.open(mesh_storage_url) as storage:
+        storage.messages.send(Message(from_node="a", to_node="c", content=b""))
+        storage.messages.ack(storage.messages.claim("c"), result=b"done")
+    for target in ("0026", f"-{len(schema.revisions()) - 26}", "base"):
+        assert "alembic -x discard=true downgrade" in run_alembic(mesh_storage_url, "downgrade", target, fails=True)
+    assert schema.head() in run_alembic(mesh_storage_url, "current")
+    run_alembic(mesh_storage_url, "-x", "discard=true", "downgrade", "0026")
+    assert "0026" in run_alembic(mesh_storage_url, "current")
 
 
 @pytest.mark.heavy
