@@ -8,8 +8,9 @@ run in parallel, using the server's parallel workers.
 """
 
 from mesh_storage.backup.arguments import JOBS, Progress, Report
+from mesh_storage.backup.differences import Difference
 from mesh_storage.backup.restoring import restore
 from mesh_storage.backup.verifying import verify
 from mesh_storage.backup.writing import backup
 
-__all__ = ["JOBS", "Progress", "Report", "backup", "restore", "verify"]
+__all__ = ["JOBS", "Difference", "Progress", "Report", "backup", "restore", "verify"]

@@ -1,42 +1,66 @@
 """Give the objects of a restore their owners, grants and policies, without giving any role more access than it had.
 
 A recovery must also work on a server that lacks the backup's roles. The restoring role then owns the objects, unless
-that would let them show rows that were hidden. Whatever is left out for this reason is logged by name.
+that would let them show rows that were hidden. Whatever is left out for this reason is reported by name.
 """
 
-import logging
 import re
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 
 import psycopg
 
 from mesh_storage.backup import dump_script
+from mesh_storage.backup.differences import Differences
 from mesh_storage.backup.dump_script import Entry
 from mesh_storage.backup.overwriting import UNCHANGED
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError
-from mesh_storage.schema.sql_helpers import Driver, rows, value
+from mesh_storage.schema.privileges.api_roles import API_ROLES
+from mesh_storage.schema.sql_helpers import Driver, quoted, rows, value
 from mesh_storage.schema.table_lookup import PREFIX
-
-logger = logging.getLogger("mesh_storage")
 
 _INVOKER = re.compile(rb"(?m)^CREATE VIEW .* WITH \(.*security_invoker='?(on|true|1)\b")
 _DEFAULTS_OF_ROLE = re.compile(rb'^(ALTER DEFAULT PRIVILEGES) FOR ROLE (?:"(?:[^"]|"")*"|\w+)')
 _NOT_GRANTED_OR_REVOKED = ("01006", "01007")
 """The server only warns a role that does not own the object."""
+_REFUSALS = (psycopg.ProgrammingError, psycopg.errors.InvalidGrantOperation, psycopg.errors.InvalidParameterValue)
+"""The errors for a missing role, object or privilege."""
 _IS_EXEMPT = "SELECT rolsuper OR rolbypassrls FROM pg_roles WHERE rolname = current_user"
 _IS_SUPERUSER = "SELECT rolsuper FROM pg_roles WHERE rolname = %s"
+_MAY_LEND_SCHEMA = """
+    SELECT pg_has_role(nspowner, 'USAGE') AND NOT has_schema_privilege(r.oid, n.oid, 'CREATE')
+    FROM pg_namespace AS n, pg_roles AS r WHERE nspname = %(namespace)s AND rolname = %(owner)s
+"""
 _PROTECTED = """
     SELECT format('%I.%I', nspname, relname), EXISTS (SELECT FROM pg_policy WHERE polrelid = c.oid AND polpermissive)
     FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace WHERE relrowsecurity
 """
+# The restore closes new objects to API roles, and every role may use a new function or type anyway.
+_DEFAULT_PRIVILEGES = f"""
+    SELECT DISTINCT defaclobjtype::text, nspname::text, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
+    FROM pg_default_acl LEFT JOIN pg_namespace ON pg_namespace.oid = defaclnamespace, aclexplode(defaclacl)
+    WHERE pg_get_userbyid(defaclrole) = current_user AND grantee <> defaclrole AND grantee NOT IN ({API_ROLES})
+    AND NOT (grantee = 0 AND defaclobjtype IN ('f', 'T')) ORDER BY 1, 2, 3
+"""
+_KINDS_OF_DEFAULTS = {
+    "r": ("tables and views", ("TABLE", "VIEW", "MATERIALIZED VIEW", "FOREIGN TABLE")),
+    "S": ("sequences", ("SEQUENCE",)),
+    "f": ("functions", ("FUNCTION", "PROCEDURE", "AGGREGATE")),
+    "T": ("types", ("TYPE", "DOMAIN")),
+    "n": ("schemas", ("SCHEMA",)),
+    "L": ("large objects", ("BLOB", "BLOB METADATA")),
+}
+"""The description and the kinds of entries for each `defaclobjtype`."""
 
 
 class AccessRules:
     """The owners, grants and row-level security of one restore."""
 
-    def __init__(self, connection: Driver, namespace: str, *, keeps_migrator: bool) -> None:
+    def __init__(self, connection: Driver, namespace: str, differences: Differences, *, keeps_migrator: bool) -> None:
         """Without `keeps_migrator`, the restoring role takes the migrator's place even if that role exists."""
         self._connection = connection
         self._namespace = namespace
+        self._differences = differences
         self._keeps_migrator = keeps_migrator
         self._protected: dict[str, bool] = dict(rows(connection, _PROTECTED))
         """The tables that have row-level security before the restore, and whether a policy admits anyone to them."""
@@ -48,7 +72,8 @@ class AccessRules:
         self._migrator = ""
         """The owner of the library's tables in the backup."""
         self._replaced_owners = set[str]()
-        self._omitted = set[str]()
+        self._default_privileges = rows(connection, _DEFAULT_PRIVILEGES)
+        """What the target grants on each new object of the restoring role, before it gets the backup's defaults."""
 
     def note_entry(self, entry: Entry) -> None:
         if entry.kind == "TABLE":
@@ -60,9 +85,10 @@ class AccessRules:
 
     def note_created(self, entry: Entry) -> None:
         self._unowned.append(entry)
-
-    def note_omitted(self, described: str) -> None:
-        self._omitted.add(described)
+        for object_type, namespace, grantee in self._default_privileges:
+            objects, kinds = _KINDS_OF_DEFAULTS.get(object_type, ("", ()))
+            if entry.kind in kinds and namespace in (None, entry.namespace):
+                self._differences.add(f"this database's default privileges have opened the new {objects} to {grantee}")
 
     def admits_policy(self, entry: Entry) -> bool:
         """Return False for a permissive policy of a table whose own ones decide who has access, like its grants."""
@@ -72,6 +98,7 @@ class AccessRules:
         if table not in self._protected or restrictive:
             return True
         if self._protected[table]:
+            self._differences.add(f"{entry.description} was left out, because {table} keeps its own permissive ones")
             return False
         raise ConflictError(
             f"no policy admits anyone to {table}, and the restore would open it with the backup's policy "
@@ -91,10 +118,12 @@ class AccessRules:
         entries = [entry for entry in self._unowned if entry.owner != restorer]
         self._unowned = []
         for entry in entries:
-            if entry.owner == self._migrator and not self._keeps_migrator and not self._needs_owner(entry):
-                continue
             for statement in entry.list_owner_statements():
-                if (error := self._try(entry, statement)) is None:
+                replacement = f"objects of {entry.owner} now belong to {restorer}"
+                if entry.owner == self._migrator and not self._keeps_migrator and not self._needs_owner(entry):
+                    self._differences.add(f"{replacement}, because the backup's format lacks some of their owners")
+                    continue
+                if (error := self._change_owner(entry, statement)) is None:
                     continue
                 if self._needs_owner(entry):
                     raise ConfigurationError(
@@ -104,7 +133,21 @@ class AccessRules:
                         sqlstate=error.sqlstate,
                     ) from error
                 self._replaced_owners.add(entry.owner)
-                self._omitted.add(f"the ownership by {entry.owner}")
+                self._differences.add(f"{replacement}, because the role is missing, or this one cannot act for it")
+
+    def _change_owner(self, entry: Entry, statement: bytes) -> psycopg.Error | None:
+        """Hand an object to its owner, who needs CREATE on its schema for that, unless a superuser does it."""
+        error = self._try(entry, statement)
+        if not isinstance(error, psycopg.errors.InsufficientPrivilege):
+            return error
+        if not value(self._connection, _MAY_LEND_SCHEMA, owner=entry.owner, namespace=entry.namespace):
+            return error
+        # The schema's grants come later, and may not include this privilege.
+        privilege = f"CREATE ON SCHEMA {quoted(entry.namespace)}".encode(self._connection.info.encoding)
+        owner = quoted(entry.owner).encode(self._connection.info.encoding)
+        return self._try(
+            entry, b"GRANT %b TO %b; %b REVOKE %b FROM %b" % (privilege, owner, statement, privilege, owner)
+        )
 
     def _needs_owner(self, entry: Entry) -> bool:
         """Return whether an object could show more rows if the restoring role owned it."""
@@ -124,40 +167,63 @@ class AccessRules:
         """Run the grants and revocations of an entry, or with `only_closing`, its revocations from PUBLIC."""
         if only_closing and b" TO PUBLIC;" in entry.sql:  # The revocation may be part of a narrower grant.
             return
-        for statement in dump_script.PRIVILEGE_STATEMENT.findall(entry.sql):
+        for match in dump_script.PRIVILEGE_STATEMENT.finditer(entry.sql):
+            statement = match["statement"]
             if only_closing and not statement.endswith(b" FROM PUBLIC;"):
+                continue
+            if match["grantor"] and self._grant_as(match["grantor"], statement):
                 continue
             is_replaced = entry.owner == self._migrator and entry.owner in self._replaced_owners
             error = self._try(entry, _DEFAULTS_OF_ROLE.sub(rb"\1", statement) if is_replaced else statement)
             if isinstance(error, psycopg.errors.UndefinedObject):
-                self._omitted.add(f"some privileges, because the {error.diag.message_primary}")
+                self._differences.add(f"some privileges were left out, because the {error.diag.message_primary}")
             elif error is not None:
-                self._omitted.add(f"privileges on {entry.name}, because of {error.diag.message_primary!r}")
+                reason = f"PostgreSQL reports {error.diag.message_primary!r}"
+                self._differences.add(f"a privilege on {entry.name} was left out ({reason})", self._decode(statement))
+            elif match["grantor"]:
+                grantor = self._decode(match["grantor"])
+                self._differences.add(
+                    f"a privilege on {entry.name} was granted by its owner instead of {grantor}, so a revocation from "
+                    "that role does not cascade to it"
+                )
 
-    def warn_about_omissions(self) -> None:
-        if omitted := sorted(self._omitted):
-            logger.warning(
-                "the restore has left out %s; an administrator should check whether these are already as needed",
-                "; ".join(omitted),
-                extra={"event": "restore", "left_out": omitted},
-            )
+    def _grant_as(self, grantor: bytes, statement: bytes) -> bool:
+        """Grant as the role that has passed on its own privilege. Unlike pg_restore, this needs no superuser."""
+        role: str = value(self._connection, "SELECT current_setting('role')")
+        with suppress(*_REFUSALS), self._connection.transaction(), self._note_refusals() as refusals:
+            self._connection.execute(b"SET LOCAL ROLE %b; %b" % (grantor, statement))
+            value(self._connection, "SELECT set_config('role', %s, true)", role)
+            return not refusals
+        return False
 
     def _try(self, entry: Entry, statement: bytes) -> psycopg.Error | None:
         """Execute a statement, and return its error if a role, an object or a privilege is missing."""
+        try:
+            with self._connection.transaction(), self._note_refusals() as refusals:
+                self._connection.execute(statement)
+        except _REFUSALS as error:
+            return error
+        if refusals:
+            self._differences.add(f"the privileges on {entry.name} were left out, as only its owner can change them")
+        return None
+
+    @contextmanager
+    def _note_refusals(self) -> Generator[list[str]]:
+        """Yield a list that gets the SQLSTATE of each warning that a privilege was not changed."""
+        refusals: list[str] = []
 
         def note_warning(notice: psycopg.errors.Diagnostic) -> None:
-            if notice.sqlstate in _NOT_GRANTED_OR_REVOKED:
-                self._omitted.add(f"the privileges on {entry.name}, which only its owner can change")
+            if notice.sqlstate is not None and notice.sqlstate in _NOT_GRANTED_OR_REVOKED:
+                refusals.append(notice.sqlstate)
 
         self._connection.add_notice_handler(note_warning)
         try:
-            with self._connection.transaction():
-                self._connection.execute(statement)
-        except (psycopg.ProgrammingError, psycopg.errors.InvalidGrantOperation) as error:
-            return error
+            yield refusals
         finally:
             self._connection.remove_notice_handler(note_warning)
-        return None
+
+    def _decode(self, sql: bytes) -> str:
+        return sql.decode(self._connection.info.encoding, errors="replace")
 
 
 def _acts_as_owner(entry: Entry) -> bool:

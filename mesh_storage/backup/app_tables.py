@@ -3,6 +3,7 @@
 import psycopg
 
 from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.differences import Differences
 from mesh_storage.backup.manifest import Manifest, SequenceState, ServicePart
 from mesh_storage.backup.scope import Scope
 from mesh_storage.errors import ConflictError
@@ -62,8 +63,7 @@ def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
 
 def check_omitted(connection: Driver, manifest: Manifest) -> None:
     """Raise if a partial backup would record a revision whose tables the target lacks. Alembic would never add them."""
-    omitted = (manifest.own and manifest.own.omitted) or ()
-    missing = [".".join(name) for name in omitted if not oid_of(connection, quoted(*name))]
+    missing = _list_missing(connection, manifest)
     for name in manifest.version_tables if missing else ():
         if not oid_of(connection, quoted(*name)) or not _revisions(connection, name):
             raise ConflictError(
@@ -71,6 +71,17 @@ def check_omitted(connection: Driver, manifest: Manifest) -> None:
                 "they exist; nothing was changed. Migrate this database to the backup's revision, and then restore "
                 "with overwrite (--overwrite)"
             )
+
+
+def report_omitted(connection: Driver, manifest: Manifest, differences: Differences) -> None:
+    if missing := _list_missing(connection, manifest):
+        differences.add(f"these tables and views were not named when the backup was taken: {', '.join(missing)}")
+
+
+def _list_missing(connection: Driver, manifest: Manifest) -> list[str]:
+    """Return the tables and views that a partial backup has left out, and that the target lacks."""
+    omitted = (manifest.own and manifest.own.omitted) or ()
+    return [".".join(name) for name in omitted if not oid_of(connection, quoted(*name))]
 
 
 def find_with_partitions(connection: Driver, names: list[Name]) -> dict[Name, int]:

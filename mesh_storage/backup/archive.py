@@ -3,7 +3,6 @@
 An entry whose object exists is left out, so the same steps recover an empty database and overwrite a used one.
 """
 
-import logging
 import re
 from collections.abc import Collection, Generator, Mapping
 from contextlib import contextmanager, suppress
@@ -12,19 +11,21 @@ from pathlib import Path
 
 import psycopg
 
-from mesh_storage.backup import catalog, client_tools, database_settings, dump_script, overwriting, table_rows
+from mesh_storage.backup import catalog, client_tools, dump_script, overwriting, table_rows
 from mesh_storage.backup.access_rules import AccessRules
 from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.database_settings import DatabaseSettings
+from mesh_storage.backup.differences import Differences
 from mesh_storage.backup.dump_script import Entry, LargeObjectData, TableData
+from mesh_storage.backup.kept_objects import KeptObjects
+from mesh_storage.backup.materialized_views import MaterializedViews
 from mesh_storage.backup.overwriting import UNCHANGED
 from mesh_storage.errors import ConfigurationError, ConflictError
 from mesh_storage.models import table_names
 from mesh_storage.schema.migrations import frozen_sql
 from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
-
-logger = logging.getLogger("mesh_storage")
 
 _BLOCKS_PER_REPORT = 16
 _INDEXES = ("INDEX", "CONSTRAINT", "FK CONSTRAINT")
@@ -37,7 +38,10 @@ _PARTS = ("COMMENT", "SECURITY LABEL", "DEFAULT", "SEQUENCE OWNED BY", "INDEX AT
 """The entries that complete another entry's object, and apply only if that object is new."""
 _MEMBERSHIPS = ("PUBLICATION TABLE", "PUBLICATION TABLES IN SCHEMA", "USER MAPPING")
 """The entries that give access. Between existing objects, their absence is a decision of the operator."""
-_OF_DATABASE = ("EVENT TRIGGER", "PUBLICATION", "SUBSCRIPTION")
+_OPTIONAL = ("EVENT TRIGGER", "PUBLICATION", "PUBLICATION TABLE", "PUBLICATION TABLES IN SCHEMA", "SUBSCRIPTION")
+"""The entries that may need a superuser, and on which no row depends."""
+_ON_LOGIN = re.compile(rb"(?m)^CREATE EVENT TRIGGER .* ON login$")
+_BLOCKS_MIGRATIONS = ("POLICY", "ROW SECURITY", "EVENT TRIGGER")
 _MISSING_ROLE = re.compile(r'role "(.*)" does not exist')
 _FUNCTION_IN_CONTEXT = re.compile(r'^(?:SQL|PL/\w+) function "?([^"(\n]+)', re.MULTILINE)
 _OPTIONAL_OBJECTS = re.compile(
@@ -71,6 +75,8 @@ _EXISTING = """
         UNION ALL SELECT tableoid, 0, pubname FROM pg_publication
         UNION ALL SELECT m.tableoid, relnamespace, concat(pubname, ' ', relname) FROM pg_publication_rel AS m
             JOIN pg_publication AS p ON p.oid = prpubid JOIN pg_class AS c ON c.oid = prrelid
+        UNION ALL SELECT m.tableoid, pnnspid, concat(pubname, ' ', nspname) FROM pg_publication_namespace AS m
+            JOIN pg_publication AS p ON p.oid = pnpubid JOIN pg_namespace AS n ON n.oid = pnnspid
         UNION ALL SELECT 'pg_subscription'::regclass, 0, subname FROM pg_subscription
             WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
         UNION ALL SELECT 0, 0, concat('USER MAPPING ', usename, ' SERVER ', srvname) FROM pg_user_mappings
@@ -114,6 +120,8 @@ class Selection:
     """Whether the archive provides the library's triggers. Otherwise, the statements of the migrations do."""
     is_empty: bool
     """Whether the target has no relations, so that its settings and privileges may become those of the backup."""
+    has_new_namespace: bool
+    """Whether the restore has already created the library's schema."""
     may_overwrite_all: bool
     is_trial: bool
     """Whether the target is the temporary server of a verification, which has no roles and few extensions."""
@@ -144,9 +152,18 @@ def translate_missing_prerequisites(subject: str = "the backup") -> Generator[No
 class ArchiveLoader:
     """Restores an archive in four steps, between which the restore does its own work."""
 
-    def __init__(self, connection: Driver, selection: Selection, report: Report) -> None:
+    def __init__(
+        self,
+        connection: Driver,
+        selection: Selection,
+        settings: DatabaseSettings,
+        differences: Differences,
+        report: Report,
+    ) -> None:
         self._connection = connection
         self._selection = selection
+        self._settings = settings
+        self._differences = differences
         self._report = report
         self._loaded_rows = 0
         self._loaded_blocks = 0
@@ -154,9 +171,10 @@ class ArchiveLoader:
         """The entries that have been read, but not yet run."""
         self._session_sql: list[bytes] = []
         """The settings of the script so far. The work between the steps may change them."""
-        self._database_sql: list[bytes] = []
         self._created = set[int]()
         self._skipped = {*selection.skipped}
+        self._omitted = set[int]()
+        """The entries that were reported as left out. The report does not repeat those that depend on them."""
         self._types: dict[Name, dict[str, str]] = {}
         """The column types in the archive of the tables that exist."""
         self._types_by_entry: dict[int, dict[str, str]] = {}
@@ -166,15 +184,20 @@ class ArchiveLoader:
         self.columns: dict[Name, list[str]] = {}
         """The columns of each table in the archive."""
         self._existing = self._list_existing()
-        self._access = AccessRules(connection, selection.namespace, keeps_migrator=selection.keeps_migrator)
+        self._access = AccessRules(
+            connection, selection.namespace, differences, keeps_migrator=selection.keeps_migrator
+        )
+        self._views = MaterializedViews(connection, differences)
+        self._kept = KeptObjects(connection, selection.namespace)
         self._trigger_functions = frozen_sql.read_trigger_functions().keys() - {"mesh_record_commit"}
-        self._settings = {*column(connection, "SELECT name FROM pg_settings")} - {"lock_timeout"}
+        self._parameters = {*column(connection, "SELECT name FROM pg_settings")} - {"lock_timeout"}
         query = "SELECT 'lz4' = ANY(enumvals) FROM pg_settings WHERE name = 'default_toast_compression'"
         self._lz4 = value(connection, query)
 
     @property
-    def has_row_security(self) -> bool:
-        return any(entry.kind in ("POLICY", "ROW SECURITY") for entry in self._pending)
+    def may_block_migrations(self) -> bool:
+        """Whether a policy, an event trigger or a setting could interfere with an upgrade after the commit."""
+        return self._settings.may_block_migrations or any(entry.kind in _BLOCKS_MIGRATIONS for entry in self._pending)
 
     def load(self, program: Path, dump: Path) -> None:
         """Run the entries up to the last rows."""
@@ -183,7 +206,9 @@ class ArchiveLoader:
                 if isinstance(part, Entry):
                     self._pending.append(part)
                     continue
-                self._run_until(())
+                if self._pending:
+                    self._run_until(())
+                    self._settings.apply_to_session()
                 if isinstance(part, TableData):
                     self._copy(part)
                 else:
@@ -203,18 +228,30 @@ class ArchiveLoader:
         self._access.force_row_security()
 
     def finish(self) -> None:
-        """Assign the owners and the privileges, create the event triggers, and fill the materialized views."""
-        if not self._selection.is_trial:
-            self._access.assign_owners()
-        self._connection.execute("SET LOCAL row_security = on")
+        """Assign the owners and the privileges, fill the materialized views, and create the event triggers."""
+        self._assign_owners()
+        # pg_restore creates the event triggers first, which then fire for each refresh.
+        event_triggers = [entry for entry in self._pending if _is_of_event_trigger(entry)]
+        self._pending = [entry for entry in self._pending if not _is_of_event_trigger(entry)]
         self._run_until(())
+        for view in self._views.list_outdated():
+            self._refresh(view)
+        self._assign_owners()
+        self._pending = event_triggers
+        self._run_until(())
+        self._assign_owners()
+        self._views.report_others(self._selection.tables.values())
+        self._kept.report(self._differences)
+        self._settings.report_unusable()
+
+    def _assign_owners(self) -> None:
         if not self._selection.is_trial:
             self._access.assign_owners()
-        self._access.warn_about_omissions()
 
     def _repeat_settings(self) -> None:
-        for sql in (*self._session_sql, *self._database_sql):
+        for sql in self._session_sql:
             self._connection.execute(sql)
+        self._settings.apply_to_session()
 
     def _run_until(self, kinds: Collection[str]) -> None:
         """Run the pending entries before the first one of these kinds."""
@@ -238,7 +275,7 @@ class ArchiveLoader:
         is_needed = entry.kind in ("FOREIGN DATA WRAPPER", "SERVER", "DEFAULT ACL") and entry.namespace == "-"
         if entry.id in self._skipped and not is_needed:
             return True
-        if entry.kind in ("DATABASE", "SEQUENCE SET"):  # The manifest has the positions of the sequences.
+        if entry.kind == "SEQUENCE SET":  # The manifest has the positions of the sequences.
             return True
         if entry.kind == "EXTENSION" and self._selection.is_trial:  # A definition that needs it will fail.
             return not value(self._connection, "SELECT true FROM pg_available_extensions WHERE name = %s", entry.name)
@@ -270,48 +307,58 @@ class ArchiveLoader:
         is_identity = entry.kind == "SEQUENCE" and b" AS IDENTITY (" in entry.sql
         if entry.kind in _PARTS or is_identity or entry.name.endswith(" _RETURN"):
             return not self._created.isdisjoint(entry.dependencies)
-        if entry.kind in _MEMBERSHIPS and not self._selection.is_empty and self._created.isdisjoint(entry.dependencies):
+        if self._exists(entry):
             return False
-        return not self._exists(entry) and (entry.kind != "POLICY" or self._access.admits_policy(entry))
+        if entry.kind in _MEMBERSHIPS and not self._selection.is_empty and self._created.isdisjoint(entry.dependencies):
+            self._omit(entry, "it would give access to objects that already exist")
+            return False
+        return entry.kind != "POLICY" or self._access.admits_policy(entry)
 
     def _run(self, entry: Entry) -> None:
         selection = self._selection
         if self._is_skipped(entry):
             self._skipped.add(entry.id)
-            if entry.kind in _OF_DATABASE and selection.is_empty and not self._exists(entry):
-                self._access.note_omitted(entry.description)
+            if entry.id in selection.skipped and entry.kind not in _PRIVILEGES and not self._exists(entry):
+                self._omit(
+                    entry, "it is outside the backup's scope, like the objects of a provider or an omitted table"
+                )
+        elif entry.kind == "DATABASE":
+            self._settings.compare_database(entry)
         elif not entry.kind:
             self._change_settings(entry)
         elif entry.kind == "DATABASE PROPERTIES":
-            self._database_sql = database_settings.apply(
-                self._connection, entry, is_empty=selection.is_empty, is_trial=selection.is_trial
-            )
+            self._settings.store(entry)
             self._repeat_settings()
         elif entry.kind in _PRIVILEGES:
             self._grant(entry)
-        elif entry.kind == "COMMENT" and entry.name.startswith(("DATABASE ", "SCHEMA public")):
-            self._comment_on_database(entry)
+        elif entry.kind == "COMMENT" and entry.name.startswith(("DATABASE ", "SCHEMA ")) and not self._is_due(entry):
+            self._comment_on_existing(entry)
         else:
             self._define(entry)
 
     def _define(self, entry: Entry) -> None:
         """Create an entry's object, or compare it with the one that exists."""
         self._access.note_entry(entry)
+        self._views.note_entry(entry)
+        self._kept.compare(entry)
         if entry.kind == _REFRESH:
-            self._refresh(entry)
+            self._refresh((entry.namespace, entry.name))
         elif self._is_due(entry):
             self._create(entry)
         elif entry.kind == "TABLE" and entry.name != table_names.VERSION_TABLE:
             self._compare_table(entry)
         elif entry.kind == "DOMAIN":
             self._compare_domain(entry)
+        elif (entry.kind, entry.name) == ("SCHEMA", self._selection.namespace) and self._selection.has_new_namespace:
+            self._created.add(entry.id)
+            self._access.note_created(entry)
         elif entry.kind == "SCHEMA" and self._selection.is_empty:
             self._access.note_created(entry)
 
     def _change_settings(self, entry: Entry) -> None:
         """Run the script's settings, except `lock_timeout` and those that the server does not have."""
         sql = dump_script.SET_PARAMETER.sub(
-            lambda setting: setting[0] if setting[1].decode() in self._settings else b"", entry.sql
+            lambda setting: setting[0] if setting[1].decode() in self._parameters else b"", entry.sql
         )
         for (identifier,) in entry.find(dump_script.SET_TABLESPACE):
             (name,) = dump_script.split_identifiers(identifier)
@@ -319,7 +366,7 @@ class ArchiveLoader:
             if not value(self._connection, query, name):
                 sql += b"\nSET default_tablespace = '';"
                 sql = dump_script.SET_TABLESPACE.sub(b"", sql)
-                logger.warning("the default tablespace replaces the unavailable %s", name, extra={"event": "restore"})
+                self._note_limit_of_server(f"the default tablespace replaces the unavailable {name}")
         with translate_missing_prerequisites():
             self._connection.execute(sql)
         self._session_sql.append(sql)
@@ -335,46 +382,62 @@ class ArchiveLoader:
         if selection.is_empty or not self._created.isdisjoint(entry.dependencies):
             self._access.grant(entry, only_closing=False)
         elif selection.has_library_triggers:
-            self._access.note_omitted(f"the grants on {entry.name}, which other applications may be using")
+            self._differences.add(f"the grants on {entry.name} were left out, as other applications may be using it")
             if not is_of_database:
                 self._access.grant(entry, only_closing=True)
 
-    def _comment_on_database(self, entry: Entry) -> None:
-        """Comment on the database or on its schema `public`, which only their owner may do."""
-        if self._selection.is_empty:
-            with suppress(psycopg.errors.InsufficientPrivilege), self._connection.transaction():
-                self._connection.execute(dump_script.rename_database(entry.sql, self._connection.info.dbname))
+    def _comment_on_existing(self, entry: Entry) -> None:
+        """Comment on an empty database or on one of its schemas, which only their owner may do."""
+        if self._selection.is_empty and self._skipped.isdisjoint(entry.dependencies):
+            sql = dump_script.rename_database(entry.sql, self._connection.info.dbname)
+            if catalog.attempt(self._connection, sql) is not None:
+                self._omit(entry, "only the owner may set it", sql)
 
     def _create(self, entry: Entry) -> None:
         sql = entry.omit_owner_statements()
         if not self._lz4 and entry.find(dump_script.SET_LZ4):
-            logger.warning(
-                "this server does not support lz4; values are compressed with pglz", extra={"event": "restore"}
-            )
+            self._note_limit_of_server("this server does not support lz4, so values are compressed with pglz")
             sql = dump_script.SET_LZ4.sub(b"", sql)
         for (oid,) in entry.find(dump_script.CREATE_LARGE_OBJECT) if entry.kind.startswith("BLOB") else ():
             overwriting.unlink_large_object(self._connection, int(oid), may_delete=self._selection.may_overwrite_all)
         # `_EXISTING` has only the usual kinds of objects.
         with suppress(*_DUPLICATE_ERRORS), self._explain_errors(entry):
-            self._execute_with_roles(sql)
+            try:
+                self._execute_with_roles(sql)
+            except (psycopg.errors.InsufficientPrivilege, psycopg.errors.UndefinedObject) as error:
+                if not self._may_omit(entry, error):
+                    raise
+                # The connection string of a subscription may have a password.
+                shown = None if entry.kind == "SUBSCRIPTION" else sql
+                self._omit(entry, f"PostgreSQL reports {error.diag.message_primary!r}", shown)
+                return
             self._created.add(entry.id)
             self._access.note_created(entry)
 
-    def _refresh(self, entry: Entry) -> None:
-        """Fill a materialized view. It stays unpopulated if its owner's privileges came from a missing role."""
-        with self._explain_errors(entry):
-            try:
-                self._execute_with_roles(entry.sql)
-            except (psycopg.errors.InsufficientPrivilege, psycopg.errors.ObjectNotInPrerequisiteState) as error:
-                if entry.dependencies and self._created.isdisjoint(entry.dependencies):
-                    raise  # A view that existed would keep rows from after the backup.
-                self._created.add(entry.id)
-                logger.warning(
-                    "the materialized view %s is not populated, because of %r; correct that, and refresh it",
-                    entry.name,
-                    error.diag.message_primary,
-                    extra={"event": "restore"},
-                )
+    def _may_omit(self, entry: Entry, error: psycopg.Error) -> bool:
+        if entry.kind not in _OPTIONAL or _ON_LOGIN.search(entry.sql):  # A login trigger may keep roles out.
+            return False
+        lacks_publication = not self._omitted.isdisjoint(entry.dependencies)
+        return lacks_publication or isinstance(error, psycopg.errors.InsufficientPrivilege)
+
+    def _omit(self, entry: Entry, reason: str, sql: bytes | None = None) -> None:
+        """Report an entry that is left out. One without a statement is implied if it depends on such an entry."""
+        self._omitted.add(entry.id)
+        if self._selection.is_trial or (sql is None and not self._omitted.isdisjoint(entry.dependencies)):
+            return
+        statement = None
+        if sql is not None:
+            statement = dump_script.remove_comments(sql).decode(self._connection.info.encoding, errors="replace")
+        self._differences.add(f"{entry.description} was left out ({reason})", statement)
+
+    def _note_limit_of_server(self, description: str) -> None:
+        if not self._selection.is_trial:
+            self._differences.add(description)
+
+    def _refresh(self, view: Name) -> None:
+        # The locales of a temporary server say nothing about the backup.
+        unusable_settings = () if self._selection.is_trial else self._settings.unusable
+        self._views.refresh(view, unusable_settings)
 
     def _execute_with_roles(self, sql: bytes) -> None:
         """Execute an entry. A verification creates the roles that a policy or a user mapping names."""
@@ -473,10 +536,17 @@ class ArchiveLoader:
             if not self._loaded_blocks % _BLOCKS_PER_REPORT:
                 self._report(Progress("load", self._loaded_rows, selection.rows))
 
+        types = self._types.get(data.name, {})
         with translate_missing_prerequisites(f"the backup's table {target}"):
-            table_rows.load(self._connection, data, target, self._types.get(data.name, {}), count_block, merges=merges)
+            table_rows.load(
+                self._connection, data, target, types, count_block, differences=self._differences, merges=merges
+            )
         self._report(Progress("load", self._loaded_rows, selection.rows))
 
     def _write_large_objects(self, data: LargeObjectData) -> None:
         for statement in data.statements:
             self._connection.execute(statement)
+
+
+def _is_of_event_trigger(entry: Entry) -> bool:
+    return entry.kind == "EVENT TRIGGER" or (entry.kind in _PARTS and entry.name.startswith("EVENT TRIGGER "))

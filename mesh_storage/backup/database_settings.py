@@ -1,72 +1,234 @@
 """Apply the backup's `ALTER DATABASE` settings to the target, which may have another name."""
 
-import logging
 import re
+from collections.abc import Generator
+from contextlib import contextmanager
 
 import psycopg
 
-from mesh_storage.backup import dump_script
-from mesh_storage.backup.dump_script import Entry
+from mesh_storage._postgres.connect import session_settings
+from mesh_storage.backup import catalog, dump_script
+from mesh_storage.backup.differences import Differences
+from mesh_storage.backup.dump_script import Entry, Setting
 from mesh_storage.backup.overwriting import UNCHANGED
-from mesh_storage.errors import ConfigurationError
-from mesh_storage.schema.sql_helpers import Driver, rows
+from mesh_storage.errors import ConfigurationError, ConflictError
+from mesh_storage.schema.sql_helpers import Driver, literals, quoted, rows, value
 
-logger = logging.getLogger("mesh_storage")
-
-_AFFECTS_VALUES = re.compile(r"timezone|datestyle|intervalstyle|default_text_search_config|lc_(?!messages).*|.*\..*")
-"""The settings on which the result of a check, a generated column or a materialized view may depend."""
-_OWN_SETTINGS = """
-    SELECT coalesce((SELECT rolname::text FROM pg_roles WHERE oid = setrole), ''), lower(split_part(setting, '=', 1))
-    FROM pg_db_role_setting, unnest(setconfig) AS setting
-    WHERE setdatabase = (SELECT oid FROM pg_database WHERE datname = current_database())
+_AFFECTS_VALUES = re.compile(
+    r"timezone|timezone_abbreviations|datestyle|intervalstyle|default_text_search_config|lc_(?!messages).*"
+    r"|extra_float_digits|bytea_output|xmlbinary|gin_fuzzy_search_limit"
+)
+"""The settings of PostgreSQL on which the result of a check, a generated column or a materialized view may depend."""
+_PRELOADED = {"session_preload_libraries": "", "local_preload_libraries": "$libdir/plugins/"}
+"""The settings that load libraries into each session, with the directory of those libraries."""
+_PROTECTIVE = (
+    *("role", "session_authorization", "row_security", "restrict_nonsystem_relation_kind"),
+    *("default_transaction_read_only", "default_transaction_isolation"),
+)
+"""The settings without which a session could read or write what it could not before."""
+_MONITORING = re.compile(
+    r"auto_explain|pgaudit|pg_stat_\w+|pg_qualstats|pg_wait_sampling|pg_hint_plan|pg_store_plans|plpgsql(_check)?"
+)
+"""The modules that only observe statements or change their plans."""
+_SECRET = re.compile(r"\..*(secret|pass|pwd|key|token|credential|salt|pepper|conn|dsn|ur[il])")
+_BLOCKS_MIGRATIONS = ("role", "session_authorization", "default_transaction_read_only")
+_IN_BACKUP = "`pg_restore --create --schema-only --file=- BACKUP/dump` prints"
+_THIS_DATABASE = "FROM pg_database WHERE datname = current_database()"
+_OWN_SETTINGS = f"""
+    SELECT coalesce((SELECT rolname::text FROM pg_roles WHERE oid = setrole), ''), lower(split_part(setting, '=', 1)),
+        substr(setting, strpos(setting, '=') + 1)
+    FROM pg_db_role_setting, unnest(setconfig) AS setting WHERE setdatabase = (SELECT oid {_THIS_DATABASE})
+"""
+_SERVER_DEFAULT = """
+    SELECT reset_val FROM pg_settings WHERE lower(name) = %s AND source NOT IN ('client', 'user', 'database user')
+"""
+_PROPERTIES = {"CONNECTION LIMIT": ("datconnlimit", "-1"), "IS_TEMPLATE": ("datistemplate", "false")}
+"""The column in `pg_database` and the default of each property that pg_dump writes."""
+_LOCALE = {
+    "ENCODING": ("encoding",),
+    "LOCALE": ("datcollate", "datctype"),
+    "LC_COLLATE": ("datcollate",),
+    "LC_CTYPE": ("datctype",),
+    "ICU_LOCALE": ("datlocale",),
+    "BUILTIN_LOCALE": ("datlocale",),
+}
+# PostgreSQL 17 has renamed `daticulocale`.
+_DESCRIBE_DATABASE = f"""
+    SELECT jsonb_build_object('datlocale', to_jsonb(pg_database) -> 'daticulocale') || to_jsonb(pg_database)
+        || jsonb_build_object('encoding', pg_encoding_to_char(encoding), 'owner', pg_get_userbyid(datdba))
+    {_THIS_DATABASE}
 """
 
 
-def apply(connection: Driver, entry: Entry, *, is_empty: bool, is_trial: bool) -> list[bytes]:
-    """Store the settings for which the target has no value of its own, and return SQL that sets them in this session.
+class DatabaseSettings:
+    """The settings of one restore. Only an empty database stores them, as other applications may use any other one."""
 
-    Only an empty database gets them, because other applications may be using any other one.
-    """
-    own = {*rows(connection, _OWN_SETTINGS)}
-    left_out: list[str] = []
-    refused: list[str] = []
-    in_session: list[bytes] = []
-    for setting in dump_script.DATABASE_SETTING.finditer(entry.sql):
-        (role,) = dump_script.split_identifiers((setting["role"] or b"").decode()) or [""]
-        name = ".".join(dump_script.split_identifiers(setting["name"].decode())).lower()
-        if (role, name) in own:
-            continue
-        described = f"{name} of the role {role}" if role else name
-        if not role and _AFFECTS_VALUES.fullmatch(name) and is_empty:
-            in_session.append(setting["assignment"])
-        if is_trial:
-            continue
-        if not is_empty:
-            left_out.append(described)
-        elif (error := _store(connection, setting[0])) is not None:
-            is_role_missing = bool(role) and isinstance(error, psycopg.errors.UndefinedObject)
-            (left_out if is_role_missing else refused).append(described)
-    if refused:
-        # A value may be a secret, so the message only says where to find it.
-        raise ConfigurationError(
-            f"this role cannot store these settings of the backup's database here: {', '.join(refused)}; {UNCHANGED}. "
-            "Restore as a superuser, or first let one run their statements, which are at the top of the output of "
-            "`pg_restore --create --schema-only --file=- BACKUP/dump`"
-        )
-    if left_out:
-        logger.warning(
-            "the backup's database had settings that this one lacks: %s; set them with ALTER DATABASE or ALTER ROLE",
-            ", ".join(left_out),
-            extra={"event": "restore", "left_out": left_out},
-        )
-    return in_session
+    def __init__(
+        self, connection: Driver, differences: Differences, *, is_empty: bool, is_trial: bool, may_skip: bool
+    ) -> None:
+        self._connection = connection
+        self._differences = differences
+        self._is_empty = is_empty
+        self._is_trial = is_trial
+        self._may_skip = may_skip
+        self._assignments: dict[str, bytes] = {}
+        """The statements that give this session the settings on which values depend."""
+        self.unusable: list[str] = []
+        """The settings of PostgreSQL on which values depend, and that this session has rejected."""
+        self.may_block_migrations = False
+        """Whether a stored setting could keep a new session from upgrading the schema."""
+
+    def compare_database(self, entry: Entry) -> None:
+        """Report the properties that only the creator of the database could have chosen."""
+        if not self._is_empty or self._is_trial:
+            return
+        current = value(self._connection, _DESCRIBE_DATABASE)
+        for option, wanted in entry.find(dump_script.DATABASE_OPTION):
+            if any(_normalize_locale(current[name]) != _normalize_locale(wanted) for name in _LOCALE.get(option, ())):
+                self._differences.add(f"the database was not created with {option} = '{wanted}', unlike the backup's")
+        for statement in entry.list_owner_statements():
+            if entry.owner != current["owner"]:
+                self._differences.add(f"the database does not belong to {entry.owner}", self._format(statement))
+
+    def store(self, entry: Entry) -> None:
+        """Store the settings for which the target has no value of its own, or raise if an essential one fails."""
+        own = {(role, name): text for role, name, text in rows(self._connection, _OWN_SETTINGS)}
+        refused: dict[str, str] = {}
+        for setting in dump_script.read_settings(entry):
+            own_value = own.get((setting.role, setting.name))
+            if not setting.role:
+                self._note_assignment(setting, own_value)
+            if self._is_trial:
+                continue
+            if own_value is not None:
+                if own_value.replace('"', "") != ", ".join(setting.values).replace('"', ""):
+                    self._differences.add(f"the database keeps its own value of {setting.description}")
+            elif reason := self._store_setting(setting):
+                self._report(setting, reason)
+                if self._is_empty and self._is_essential(setting):
+                    refused[setting.description] = reason
+        if refused and not self._may_skip:
+            reasons = ", or ".join(dict.fromkeys(refused.values()))
+            raise ConfigurationError(
+                f"the restore cannot store these settings of the backup's database here: {', '.join(refused)}; "
+                f"{UNCHANGED}. In each case, {reasons}. Without them, values could change or a role could get more "
+                f"access, so first give the database a value for each, with statements like those that {_IN_BACKUP}. "
+                "To continue without them, restore with skip_settings=True (--skip-settings)"
+            )
+        if not self._is_trial:
+            self._store_properties(entry)
+
+    def apply_to_session(self) -> None:
+        """Set what values depend on. A text search configuration is rejected until the restore has created it."""
+        self.unusable = []
+        for name, assignment in self._assignments.items():
+            if catalog.attempt(self._connection, assignment) is not None and "." not in name:
+                self.unusable.append(name)
+
+    def report_unusable(self) -> None:
+        if self.unusable and not self._is_trial:
+            self._differences.add(f"the rows were loaded without {', '.join(self.unusable)}, which this server rejects")
+
+    @contextmanager
+    def explain_errors(self) -> Generator[None]:
+        """Blame a rejected setting for rows that do not load, such as amounts of money in another currency's format."""
+        try:
+            yield
+        except ConflictError as error:
+            if not self.unusable or not (error.sqlstate or "").startswith(("22", "23")):
+                raise
+            message = f"this server rejects the backup's value of {', '.join(self.unusable)}, which may be why {error}"
+            raise ConfigurationError(message, sqlstate=error.sqlstate) from error
+
+    def _note_assignment(self, setting: Setting, own_value: str | None) -> None:
+        if not _affects_values(setting.name):
+            return
+        if own_value is None:
+            self._assignments[setting.name] = setting.assignment
+        elif setting.name in session_settings.REQUIRED:  # The library's connection options hide the database's value.
+            self._assignments[setting.name] = f"SET {setting.name} TO {literals(own_value)}".encode()
+
+    def _store_setting(self, setting: Setting) -> str | None:
+        """Store a setting, or return the reason why it was left out."""
+        if setting.role and not self._has_role(setting.role):
+            return "that role does not exist"
+        if self._is_empty and setting.name in _PRELOADED:
+            # The server would store a missing library, and then refuse every connection to the database.
+            for library in filter(None, setting.values):
+                path = library if "/" in library else _PRELOADED[setting.name] + library
+                error = catalog.attempt(self._connection, f"LOAD {literals(path)}")
+                if isinstance(error, psycopg.errors.UndefinedFile):
+                    return f"this server lacks the library {library}"
+        reason = self._alter_database(setting.statement)
+        if reason is None and setting.name in _BLOCKS_MIGRATIONS:
+            self.may_block_migrations = True
+        return reason
+
+    def _store_properties(self, entry: Entry) -> None:
+        for match in dump_script.DATABASE_PROPERTY.finditer(entry.sql):
+            name = match["name"].decode()
+            column, default = _PROPERTIES[name]
+            current = value(self._connection, f"SELECT {column}::text {_THIS_DATABASE}")
+            if current == match["value"].decode():
+                continue
+            reason = self._alter_database(match[0]) if current == default else "the database has its own"
+            if reason is None:
+                self.may_block_migrations = True
+            else:
+                self._differences.add(f"the {name} of the database was left out ({reason})", self._format(match[0]))
+
+    def _alter_database(self, statement: bytes) -> str | None:
+        """Run a statement on the target, or return the reason why it was left out, which never quotes a value."""
+        if not self._is_empty:
+            return "other applications may be using the database"
+        error = catalog.attempt(self._connection, dump_script.rename_database(statement, self._connection.info.dbname))
+        if error is None:
+            return None
+        if isinstance(error, psycopg.errors.InsufficientPrivilege):
+            return "this role may not set it"
+        if isinstance(error, psycopg.errors.UndefinedObject):
+            return "this server does not have it"
+        return f"this server rejects it with SQLSTATE {error.sqlstate}"
+
+    def _is_essential(self, setting: Setting) -> bool:
+        """Return whether the absence of a setting could change the restored values or widen access."""
+        if setting.role and not self._has_role(setting.role):
+            return False
+        if [value(self._connection, _SERVER_DEFAULT, setting.name)] == setting.values:
+            return False
+        if setting.name in _PRELOADED:  # A library may mask values or refuse statements.
+            return not all(_MONITORING.fullmatch(library.rpartition("/")[2]) for library in setting.values if library)
+        if setting.name in _PROTECTIVE or _is_custom(setting.name):
+            return True
+        return not setting.role and _affects_values(setting.name)
+
+    def _has_role(self, role: str) -> bool:
+        return value(self._connection, "SELECT to_regrole(%s)", quoted(role)) is not None
+
+    def _report(self, setting: Setting, reason: str) -> None:
+        description = f"the setting {setting.description} was left out ({reason})"
+        statement = setting.statement
+        if _SECRET.search(setting.name):  # The output of a command often ends up in the log of a job.
+            description += f", and {_IN_BACKUP} its secret value"
+            statement = statement.removesuffix(setting.assignment) + setting.assignment.partition(b" TO ")[0]
+            statement += b" TO <value>;"
+        self._differences.add(description, self._format(statement), may_be_secret=_is_custom(setting.name))
+
+    def _format(self, statement: bytes) -> str:
+        info = self._connection.info
+        return dump_script.rename_database(statement, info.dbname).decode(info.encoding, errors="replace")
 
 
-def _store(connection: Driver, statement: bytes) -> psycopg.Error | None:
-    """Store one setting, or return the reason why the server has refused it."""
-    try:
-        with connection.transaction():
-            connection.execute(dump_script.rename_database(statement, connection.info.dbname))
-    except (psycopg.ProgrammingError, psycopg.DataError) as error:
-        return error
-    return None
+def _is_custom(name: str) -> bool:
+    """Return whether a setting belongs to the application, or to an extension that may affect results."""
+    module, dot, _ = name.partition(".")
+    return bool(dot) and not _MONITORING.fullmatch(module)
+
+
+def _affects_values(name: str) -> bool:
+    return _is_custom(name) or _AFFECTS_VALUES.fullmatch(name) is not None
+
+
+def _normalize_locale(name: str | None) -> str:
+    """Make `en_US.UTF-8` equal to `en_US.utf8`."""
+    return (name or "").lower().replace("-", "")

@@ -41,7 +41,12 @@ CREATE_DOMAIN = re.compile(
     rb"(?m)^CREATE DOMAIN (%s) AS (.+?)(?: COLLATE | DEFAULT | NOT NULL| CONSTRAINT |;?$)" % _TABLE
 )
 CREATE_LARGE_OBJECT = re.compile(rb"(?m)^SELECT pg_catalog.lo_create\('(\d+)'\);$")
-DATABASE_SETTING = re.compile(
+DATABASE_OPTION = re.compile(rb" ([A-Z_]+) = '([^']*)'")
+DATABASE_PROPERTY = re.compile(
+    rb"(?m)^ALTER DATABASE %s (?P<name>CONNECTION LIMIT|IS_TEMPLATE) = (?P<value>\w+);$" % _IDENTIFIER
+)
+_LITERAL = re.compile(rb"(E?)'((?:[^']|'')*)'")
+_DATABASE_SETTING = re.compile(
     rb"(?m)^ALTER (?:ROLE (?P<role>%s) IN )?DATABASE %s " % (_IDENTIFIER, _IDENTIFIER)
     + rb"(?P<assignment>SET (?P<name>%s(?:\.%s)*) TO (?:'[^']*'|[^';])*;)$" % (_IDENTIFIER, _IDENTIFIER)
 )
@@ -49,7 +54,10 @@ CHECK = re.compile(rb"(?ms)^    CONSTRAINT (%s) CHECK .*?(?=,\n    CONSTRAINT |\
 CREATE_INDEX = re.compile(rb"(?m)^CREATE (?:UNIQUE )?INDEX %s ON (?:ONLY )?(%s)" % (_IDENTIFIER, _TABLE))
 GENERATED_COLUMN = re.compile(rb"(?m)^    (%s) .* GENERATED ALWAYS AS \(" % _IDENTIFIER)
 FORCE_ROW_SECURITY = re.compile(rb"(?m)^ALTER TABLE (?:ONLY )?(%s) FORCE ROW LEVEL SECURITY;$" % _TABLE)
-PRIVILEGE_STATEMENT = re.compile(rb'(?m)^(?:GRANT|REVOKE|ALTER DEFAULT PRIVILEGES) (?:%s|[^";])*;$' % _QUOTED)
+PRIVILEGE_STATEMENT = re.compile(
+    rb"(?m)^(?:SET SESSION AUTHORIZATION (?P<grantor>%s);\n)?" % _IDENTIFIER
+    + rb'(?P<statement>(?:GRANT|REVOKE|ALTER DEFAULT PRIVILEGES) (?:%s|[^";])*;)$' % _QUOTED
+)
 SET_TABLESPACE = re.compile(rb"(?m)^SET default_tablespace = (%s);$" % _IDENTIFIER)
 SET_LZ4 = re.compile(rb"(?m)^ALTER TABLE ONLY %s ALTER COLUMN %s SET COMPRESSION lz4;$" % (_TABLE, _IDENTIFIER))
 SET_PARAMETER = re.compile(rb"(?m)^SET (\w+) = .*")
@@ -86,6 +94,22 @@ class Entry(NamedTuple):
     @property
     def _owner_pattern(self) -> re.Pattern[bytes]:
         return _SET_LARGE_OBJECT_OWNER if self.kind.startswith("BLOB") else _SET_OWNER
+
+
+class Setting(NamedTuple):
+    """One setting of the database, for all roles or for one."""
+
+    role: str
+    name: str
+    """The name in lower case."""
+    values: list[str]
+    statement: bytes
+    assignment: bytes
+    """The end of `statement`, which is a SET statement by itself."""
+
+    @property
+    def description(self) -> str:
+        return f"{self.name} of the role {self.role}" if self.role else self.name
 
 
 class LargeObjectData(NamedTuple):
@@ -172,6 +196,10 @@ def _read_rows(script: Iterator[bytes]) -> Iterator[bytes]:
     raise InvalidInputError("the rows of the backup end prematurely", field="path")
 
 
+def remove_comments(sql: bytes) -> bytes:
+    return _QUOTED_OR_COMMENT.sub(lambda word: b"" if word[0].startswith(b"--") else word[0], sql).strip()
+
+
 def find_column_options(script: bytes) -> set[str]:
     """Return the names of the column options that a script sets."""
     bare = _QUOTED_OR_COMMENT.sub(lambda word: (word[1] or b"").translate(None, b"()"), script)
@@ -182,6 +210,17 @@ def find_column_options(script: bytes) -> set[str]:
 def read_column_types(table: Entry) -> dict[str, str]:
     """Return the types in a table's definition by column name, as `format_type` writes them."""
     return {split_identifiers(name)[0]: kind for name, kind in reversed(table.find(_COLUMN)) if name != "CONSTRAINT"}
+
+
+def read_settings(properties: Entry) -> Iterator[Setting]:
+    for match in _DATABASE_SETTING.finditer(properties.sql):
+        (role,) = split_identifiers((match["role"] or b"").decode()) or [""]
+        name = ".".join(split_identifiers(match["name"].decode())).lower()
+        values: list[str] = []
+        for has_escapes, literal in _LITERAL.findall(match["assignment"]):
+            text = literal.decode(errors="replace").replace("''", "'")
+            values.append(text.replace("\\\\", "\\") if has_escapes else text)
+        yield Setting(role, name, values, match[0], match["assignment"])
 
 
 def rename_database(sql: bytes, name: str) -> bytes:

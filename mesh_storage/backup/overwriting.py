@@ -4,7 +4,6 @@ Objects that would block or slow down the load are dropped and recreated in the 
 VALID constraints, and indexes that have no dependents. Triggers are disabled during the load.
 """
 
-import logging
 import math
 import time
 from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
@@ -20,6 +19,7 @@ from mesh_storage.backup import catalog
 from mesh_storage.backup.app_tables import find_with_partitions
 from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.differences import Differences
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import ConflictError, MissingReferenceError, StorageTimeoutError, UnavailableError
 from mesh_storage.models import table_names
@@ -29,8 +29,6 @@ from mesh_storage.schema.migrations.runner import IN_USE
 from mesh_storage.schema.sql_helpers import Driver, execute, oid_of, quoted, rows, value
 from mesh_storage.schema.table_lookup import Location
 from mesh_storage.schema.triggers import library_tables as library_triggers
-
-logger = logging.getLogger("mesh_storage")
 
 UNCHANGED = "nothing was changed"
 type _Dropped = list[tuple[str, str]]
@@ -473,7 +471,9 @@ def list_newer_tables(connection: Driver, manifest: Manifest) -> dict[Name, int]
     return {name: oid for name in unknown if (oid := oid_of(connection, quoted(*name)))}
 
 
-def check_newer_tables(manifest: Manifest, columns: Mapping[Name, Collection[str]], filled: Collection[Name]) -> None:
+def check_newer_tables(
+    manifest: Manifest, columns: Mapping[Name, Collection[str]], filled: Collection[Name], differences: Differences
+) -> None:
     """Raise if the restore has emptied one of the `filled` tables, which an earlier release has left out."""
     shown = (
         revision
@@ -489,10 +489,7 @@ def check_newer_tables(manifest: Manifest, columns: Mapping[Name, Collection[str
             "of a newer mesh_storage, or empty these tables first"
         )
     if missing:
-        logger.warning(
-            "the backup has columns of revision %s but lacks that revision's tables %s, because an earlier release "
-            "took it; these tables stay empty",
-            revision,
-            ", ".join(missing),
-            extra={"event": "restore", "revision": revision, "left_out": missing},
+        differences.add(
+            f"the backup has columns of revision {revision} but lacks that revision's tables {', '.join(missing)}, "
+            "because an earlier release took it; these tables stay empty"
         )

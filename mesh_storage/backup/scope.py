@@ -30,10 +30,9 @@ _PARTS_OF_RELATIONS = (1259, 2604, 2606, 2618, 2620, 3256)
 _NEVER_SHARED = (*table_names.TABLES, table_names.FORMER_VERSION_TABLE)
 _MARKER = "mesh_consensus_log"
 """A table that every deployment has, whatever its revision."""
-_PROVIDER_ROLES = (
-    "^(supabase_.+|pgbouncer|cloud_admin|neon_auth|rdsadmin|cloudsqladmin|alloydbadmin|azuresu|azure_superuser)$"
-)
+_PROVIDER_ROLES = "^(supabase_.+|cloud_admin|neon_auth|rdsadmin|cloudsqladmin|alloydbadmin|azuresu|azure_superuser)$"
 """The roles with which hosting providers own their schemas."""
+_PROVIDER_OR_POOLER_ROLES = f"{_PROVIDER_ROLES}|^pgbouncer$"
 
 
 class Relation(NamedTuple):
@@ -76,6 +75,8 @@ class Scope:
     foreign_schemas: Sequence[str]
     """The schemas of providers and of other deployments, from which a restore takes only what it needs."""
     excluded_schemas: Sequence[str]
+    provider_roles: str
+    """A regular expression for the names of a hosting provider's roles."""
     is_whole: bool
     """Whether the backup is that of the database, and therefore has its large objects and its replication."""
 
@@ -130,7 +131,7 @@ class Scope:
             return value(connection, _EXTENSION_SCHEMA, entry.name) in self.foreign_schemas
         if entry.namespace in self.foreign_schemas:
             return True
-        is_of_provider = re.match(_PROVIDER_ROLES, entry.owner) is not None
+        is_of_provider = re.match(self.provider_roles, entry.owner) is not None
         if entry.kind.startswith(("EVENT TRIGGER", "PUBLICATION", "SUBSCRIPTION")):
             return is_of_provider or not self.is_whole
         return entry.kind == "DEFAULT ACL" and is_of_provider
@@ -158,7 +159,8 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
     everything = [Relation(*row) for row in rows(connection, _RELATIONS)]
     relations = [relation for relation in everything if not relation.is_of_extension]
     deployments = {table.namespace for table in relations if table.name == _MARKER} - {namespace}
-    of_providers = {*column(connection, _PROVIDER_SCHEMAS, _PROVIDER_ROLES)} - {namespace}
+    provider_roles = find_provider_roles(connection)
+    of_providers = {*column(connection, _PROVIDER_SCHEMAS, provider_roles)} - {namespace}
     shared = [name for name in column(connection, _SCHEMAS) if name not in deployments | of_providers]
     schemas = [namespace] if deployments else shared
     library = [relation for relation in relations if _is_of_library(relation, location, named or ())]
@@ -209,13 +211,20 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
         schemas=schemas,
         foreign_schemas=sorted(deployments | of_providers),
         excluded_schemas=sorted(deployments - used),
+        provider_roles=provider_roles,
         is_whole=named is None and not deployments,
     )
 
 
+def find_provider_roles(connection: Driver) -> str:
+    """Return a regular expression for the provider's roles. `pgbouncer` is one only on Supabase, which manages it."""
+    is_supabase = value(connection, "SELECT to_regrole('supabase_admin')") is not None
+    return _PROVIDER_OR_POOLER_ROLES if is_supabase else _PROVIDER_ROLES
+
+
 def is_empty(connection: Driver) -> bool:
-    """Return whether a database has no relations, apart from those of extensions and hosting providers."""
-    of_providers = column(connection, _PROVIDER_SCHEMAS, _PROVIDER_ROLES)
+    """Return whether a database has no relations, apart from those of extensions, hosting providers and a pooler."""
+    of_providers = column(connection, _PROVIDER_SCHEMAS, _PROVIDER_OR_POOLER_ROLES)
     relations = (Relation(*row) for row in rows(connection, _RELATIONS))
     return all(relation.is_of_extension or relation.namespace in of_providers for relation in relations)
 
@@ -223,7 +232,7 @@ def is_empty(connection: Driver) -> bool:
 def _list_referenced(connection: Driver, schemas: set[str]) -> set[int]:
     """Return the OIDs of the relations in these schemas that the application needs, directly or through each other."""
     referenced = set[int]()
-    arguments = {"schemas": [*schemas], "providers": _PROVIDER_ROLES}
+    arguments = {"schemas": [*schemas], "providers": find_provider_roles(connection)}
     while schemas and (found := {*column(connection, _REFERENCED, **arguments, known=[*referenced])} - referenced):
         referenced |= found
     return referenced

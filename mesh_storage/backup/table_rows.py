@@ -1,18 +1,16 @@
 """Load the rows of one table, and refuse them if an existing table would store other values."""
 
-import logging
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 
 import psycopg
 
 from mesh_storage.backup import catalog, dump_script
+from mesh_storage.backup.differences import Differences
 from mesh_storage.backup.dump_script import TableData
 from mesh_storage.backup.overwriting import UNCHANGED
 from mesh_storage.errors import ConflictError
 from mesh_storage.schema.sql_helpers import Driver, execute, quoted, value
-
-logger = logging.getLogger("mesh_storage")
 
 # The block size is smaller than the pipe buffer, so pg_restore can keep writing while a block is sent to the server.
 _BLOCK = 1 << 16
@@ -26,6 +24,7 @@ def load(
     dumped_types: Mapping[str, str],
     report: Callable[[int], None],
     *,
+    differences: Differences,
     merges: bool,
 ) -> None:
     """Copy rows into `target`, and pass the number of rows in each block to `report`.
@@ -35,6 +34,8 @@ def load(
     names = dump_script.split_identifiers(data.columns)
     types = catalog.list_stored_columns(connection, target)
     _check_names(target, names, types)
+    if new := [f"{target}.{name}" for name in types if name not in names]:
+        differences.add(f"columns that are not in the backup were set to their defaults: {', '.join(new)}")
     changed = [name for name in names if dumped_types.get(name, types[name]) != types[name]]
     with _redacting_data_errors(target):
         if not changed and not merges:
@@ -55,12 +56,6 @@ def _check_names(table: str, backed_up: list[str], existing: Mapping[str, str]) 
         raise ConflictError(
             f"the backup has columns that the tables lack: {', '.join(absent)}; {UNCHANGED}. Add them, or restore "
             "into another database"
-        )
-    if new := [f"{table}.{name}" for name in existing if name not in backed_up]:
-        logger.warning(
-            "columns that are not in the backup were set to their defaults: %s",
-            ", ".join(new),
-            extra={"event": "restore", "columns": new},
         )
 
 

@@ -1,6 +1,7 @@
 """`mesh-storage backup`, `restore` and `verify`."""
 
 import argparse
+import logging
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
@@ -12,7 +13,7 @@ from mesh_storage.cli.output import Answer, Exit, progress_bar
 
 
 def back_up(options: argparse.Namespace, server: Server) -> Answer:
-    with _progress_bar() as progress:
+    with _progress_bar() as progress, _hide_logged_differences():
         manifest = backup.backup(
             server,
             options.path,
@@ -25,12 +26,13 @@ def back_up(options: argparse.Namespace, server: Server) -> Answer:
 
 
 def restore(options: argparse.Namespace, server: Server) -> Answer:
-    with _progress_bar() as progress:
+    with _progress_bar() as progress, _hide_logged_differences():
         manifest = backup.restore(
             server,
             options.path,
             overwrite=options.overwrite,
             overwrite_all=options.overwrite_all,
+            skip_settings=options.skip_settings,
             jobs=options.jobs,
             progress=progress,
         )
@@ -39,17 +41,39 @@ def restore(options: argparse.Namespace, server: Server) -> Answer:
 
 
 def verify(options: argparse.Namespace) -> Answer:
-    with _progress_bar() as progress:
+    with _progress_bar() as progress, _hide_logged_differences():
         manifest = backup.verify(options.path, jobs=options.jobs, progress=progress)
     return _backup_result("verified", options.path, manifest)
 
 
 def _backup_result(done: str, path: str, manifest: Manifest, more: str = "") -> Answer:
     fields = {"path": path, "created": manifest.created.isoformat()}
-    fields |= manifest.model_dump(include={"revision", "server_version", "tool_version", "rows"})
+    fields |= manifest.model_dump(include={"revision", "server_version", "tool_version", "rows", "differences"})
     rows = sum(manifest.rows.values())
     taken = f"{manifest.created:%Y-%m-%d %H:%M:%S %Z}"
-    return Exit.OK, fields, f"{done}: {path} ({rows:,} rows, schema {manifest.revision}, taken {taken}{more})"
+    lines = [f"{done}: {path} ({rows:,} rows, schema {manifest.revision}, taken {taken}{more})"]
+    if manifest.differences:
+        lines.append("The restored database differs from the backup:")
+    for difference in manifest.differences:
+        lines.append(f"- {difference.description}")
+        if difference.statement:
+            lines.append(f"  {difference.statement}")
+    return Exit.OK, fields, "\n".join(lines)
+
+
+@contextmanager
+def _hide_logged_differences() -> Generator[None]:
+    """Keep the warnings about differences off the terminal, because the command's result lists them."""
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return record.levelno != logging.WARNING or getattr(record, "event", None) != "restore"
+
+    handler = logging.lastResort or logging.NullHandler()  # The command line configures no handler of its own.
+    handler.addFilter(is_shown)
+    try:
+        yield
+    finally:
+        handler.removeFilter(is_shown)
 
 
 @contextmanager

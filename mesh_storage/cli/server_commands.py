@@ -158,7 +158,7 @@ def verify_log(options: argparse.Namespace, server: Server) -> Answer:
 def run_psql(options: argparse.Namespace, server: Server) -> NoReturn:
     with engine.connect(server.connect) as connection:
         environment, public = client_tools.same_server(connection)
-    program = shutil.which("psql") or client_tools.find_psql()
+    program = shutil.which("psql") or client_tools.find_psql(beside=server)
     # Ignore Ctrl-C in this process, because psql also receives the signal and handles it.
     signal.signal(signal.SIGINT, lambda _number, _frame: None)
     # Pass the user's other environment variables to psql, such as the pager, the editor and variables for scripts.

@@ -6,12 +6,22 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from secrets import token_hex
 
 import pytest
 
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage.testing import Databases
-from tests.backup.helpers import Saved, save, server_of, system_server
+from tests.backup.helpers import (
+    Saved,
+    alter_database,
+    drop_subscriptions,
+    log_in,
+    query,
+    save,
+    server_of,
+    system_server,
+)
 from tools.test_matrix import find
 
 
@@ -77,3 +87,44 @@ def bare(mesh_storage_databases: Databases) -> Iterator[Server]:
     """Yield a second database that does not have the schema."""
     with mesh_storage_databases.fresh(with_schema=False) as url:
         yield server_of(url)
+
+
+@pytest.fixture
+def roles(mesh_storage_databases):
+    """Yield the names of two ordinary roles."""
+    names = [f"Role {token_hex(4)}", f"owner_{token_hex(4)}"]
+    with mesh_storage_databases.fresh(with_schema=False) as url:
+        query(url, *(f"""CREATE ROLE "{name}" LOGIN PASSWORD 'hush'""" for name in names))
+        yield names
+        query(url, *(f'DROP ROLE "{name}"' for name in names))
+
+
+@pytest.fixture
+def role(roles):
+    return roles[0]
+
+
+@pytest.fixture
+def owner(roles):
+    return roles[1]
+
+
+@pytest.fixture
+def create(mesh_storage_databases, roles):  # noqa: ARG001 - the roles must outlive the databases
+    """Yield a function that creates a database, which is dropped before the roles."""
+    with ExitStack() as stack:
+
+        def create_database(**options):
+            url = stack.enter_context(mesh_storage_databases.fresh(**options))
+            stack.callback(drop_subscriptions, url)
+            return url
+
+        yield create_database
+
+
+@pytest.fixture
+def hosted(create, owner):
+    """Return the URL of an empty database as a provider hands it out: for its owner, who is not a superuser."""
+    url = create(with_schema=False)
+    alter_database(url, f"ALTER DATABASE {{}} OWNER TO {owner}")
+    return log_in(url, owner)

@@ -1,12 +1,13 @@
 """SQL for each kind of object that pg_dump knows, and a generator of schemas from it.
 
-Each recipe is complete in itself. It uses the schema `{s}`, the table `{t}` and the role `{r}`, and `{n}` keeps the
-names of objects without a schema apart.
+Each recipe is complete in itself. It uses the schema `{s}`, the table `{t}`, the role `{r}` and the database `{d}`,
+and `{n}` keeps the names of objects without a schema apart.
 """
 
 import random
 
 from psycopg import sql
+from psycopg.conninfo import conninfo_to_dict
 
 TABLE = """
     CREATE TABLE {t} (id serial PRIMARY KEY, name text UNIQUE, price numeric(8, 3) CHECK (price > 0), at timestamptz);
@@ -108,17 +109,33 @@ END';
         CREATE TABLE {s}.guarded AS TABLE {t};
         CREATE TRIGGER refuse BEFORE INSERT ON {s}.guarded FOR EACH ROW EXECUTE FUNCTION {s}.refuse();
         ALTER TABLE {s}.guarded ENABLE ALWAYS TRIGGER refuse;
-        CREATE RULE keep AS ON DELETE TO {s}.guarded DO INSTEAD NOTHING;
-        CREATE FUNCTION {s}.audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END';
-        CREATE EVENT TRIGGER audit_{n} ON sql_drop EXECUTE FUNCTION {s}.audit();
-        COMMENT ON EVENT TRIGGER audit_{n} IS 'audits'
+        CREATE RULE keep AS ON DELETE TO {s}.guarded DO INSTEAD NOTHING
+    """,
+    "event triggers": """
+        CREATE TABLE public.ddl_log (tag text);
+        GRANT INSERT ON public.ddl_log TO PUBLIC;
+        CREATE FUNCTION {s}.audit() RETURNS event_trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO public.ddl_log SELECT tg_tag WHERE tg_tag !~ ''^REFRESH''; END';
+        CREATE EVENT TRIGGER audit_{n} ON ddl_command_end EXECUTE FUNCTION {s}.audit();
+        COMMENT ON EVENT TRIGGER audit_{n} IS 'audits';
+        CREATE FUNCTION {s}.protect() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE division_by_zero; END';
+        CREATE EVENT TRIGGER protect_{n} ON ddl_command_start WHEN TAG IN ('DROP INDEX') EXECUTE FUNCTION {s}.protect();
+        ALTER EVENT TRIGGER protect_{n} ENABLE ALWAYS
+    """,
+    "database settings": """
+        CREATE TEXT SEARCH CONFIGURATION public.names (COPY = simple);
+        ALTER DATABASE {d} SET default_text_search_config = 'public.names';
+        ALTER DATABASE {d} SET timezone = 'Etc/GMT-9';
+        ALTER DATABASE {d} SET log_min_duration_statement = 500;
+        ALTER DATABASE {d} CONNECTION LIMIT 40;
+        ALTER ROLE {r} IN DATABASE {d} SET search_path = {s}, public
     """,
     "access": """
+        ALTER SCHEMA {s} OWNER TO {r};
         CREATE TABLE {s}.secret AS TABLE {t};
         ALTER TABLE {s}.secret ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY, OWNER TO {r};
         CREATE POLICY first ON {s}.secret TO {r} USING (id = 1);
         CREATE POLICY priced ON {s}.secret AS RESTRICTIVE USING (price > 0);
-        GRANT USAGE ON SCHEMA {s} TO {r};
         GRANT SELECT (name), INSERT ON {t} TO {r} WITH GRANT OPTION;
         CREATE MATERIALIZED VIEW {s}.shown AS TABLE {s}.secret WITH NO DATA;
         ALTER MATERIALIZED VIEW {s}.shown OWNER TO {r};
@@ -146,18 +163,23 @@ END';
         COMMENT ON LARGE OBJECT {large} IS 'firmware'
     """,
 }
+OF_SUPERUSERS = (
+    "base type and cast", "routines", "operator classes", "table access method", "text search", "foreign data",
+)  # fmt: skip
+"""The recipes with objects that a restore needs, and that only a superuser can create."""
 NAMES = ["app", "My Schema", 'quo"te', "100%", "semi;colon", "ünï", "DATABASE x"]
 
 
-def generate(seed, role):
+def generate(seed, role, url, omit=()):
     """Yield the SQL of a few schemas, which together use every recipe once, in a random order."""
     chance = random.Random(seed)
-    recipes = chance.sample(sorted(RECIPES), len(RECIPES))
+    recipes = [recipe for recipe in chance.sample(sorted(RECIPES), len(RECIPES)) if recipe not in omit]
     for number, name in enumerate(chance.sample(NAMES, 3)):
         names = {
             "s": sql.Identifier(name),
             "t": sql.Identifier(name, chance.choice(NAMES)),
             "r": sql.Identifier(role),
+            "d": sql.Identifier(conninfo_to_dict(url)["dbname"]),
             "n": sql.SQL(str(number)),
             "large": sql.SQL(str(90000 + number)),
             "cycling": sql.Literal(sql.Identifier(name, "cycling").as_string()),

@@ -1,0 +1,45 @@
+"""Collect the ways in which a restored database differs from its backup."""
+
+import logging
+from dataclasses import dataclass
+
+logger = logging.getLogger("mesh_storage")
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """Something that a restore has left out, or that is not as it was in the backup's database."""
+
+    description: str
+    """What differs, and why."""
+    statement: str | None = None
+    """The SQL that removes the difference, if there is any. It may need a role with more privileges."""
+
+    def __str__(self) -> str:
+        return f"{self.description}: {self.statement}" if self.statement else self.description
+
+
+class Differences:
+    """The report of one restore. Its callers log it after the commit, because a failed restore changes nothing."""
+
+    def __init__(self) -> None:
+        self._log_texts: dict[Difference, str] = {}
+
+    def add(self, description: str, statement: str | None = None, *, may_be_secret: bool = False) -> None:
+        """Note a difference once. A statement that `may_be_secret` stays out of logs and error messages."""
+        difference = Difference(description, statement)
+        self._log_texts[difference] = description if may_be_secret else str(difference)
+
+    def as_tuple(self) -> tuple[Difference, ...]:
+        return tuple(self._log_texts)
+
+    def summarize(self) -> str:
+        return "; ".join(self._log_texts.values())
+
+    def log(self) -> None:
+        for difference, text in self._log_texts.items():
+            logger.warning(
+                "the restored database differs from the backup: %s",
+                text,
+                extra={"event": "restore", "left_out": [difference.description]},
+            )

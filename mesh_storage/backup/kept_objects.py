@@ -1,0 +1,64 @@
+"""Notice the functions and views that a restore keeps, although the backup defines them differently."""
+
+from mesh_storage.backup import catalog
+from mesh_storage.backup.differences import Differences
+from mesh_storage.backup.dump_script import Entry
+from mesh_storage.schema.sql_helpers import Driver, execute, rows, value
+from mesh_storage.schema.table_lookup import PREFIX
+
+_KINDS = ("FUNCTION", "PROCEDURE", "VIEW", "MATERIALIZED VIEW")
+# pg_dump writes these texts unchanged. A dollar quote follows a function's source.
+_BODIES = """
+    SELECT nspname::text, name, id::bigint, body FROM (
+        SELECT tableoid, oid, pronamespace, concat(proname, '(', oidvectortypes(proargtypes), ')'),
+            coalesce(pg_get_function_sqlbody(oid), '$' || prosrc || '$')
+        FROM pg_proc WHERE oid >= 16384 AND prokind IN ('f', 'p')
+        AND prolang NOT IN (SELECT oid FROM pg_language WHERE lanname IN ('c', 'internal'))
+        UNION ALL
+        SELECT tableoid, oid, relnamespace, relname, NULL FROM pg_class WHERE oid >= 16384 AND relkind IN ('v', 'm')
+    ) AS objects (catalog, id, namespace, name, body) JOIN pg_namespace ON oid = namespace
+    WHERE NOT EXISTS (SELECT FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'e')
+"""
+_ENDINGS = (b";", b"\n  WITH ", b"$;", b"_")
+"""What follows a whole definition: its semicolon, an option of a view, or the rest of a dollar quote."""
+_VIEW_BODY = "SELECT rtrim(pg_get_viewdef(%s::oid), ';')"
+
+
+class KeptObjects:
+    """The functions and views that existed before a restore."""
+
+    def __init__(self, connection: Driver, namespace: str) -> None:
+        self._connection = connection
+        self._namespace = namespace
+        with catalog.searching(connection, ""):
+            self._bodies: dict[catalog.Name, tuple[int, str | None]] = {
+                (schema, name): (oid, body) for schema, name, oid, body in rows(connection, _BODIES)
+            }
+        self._changed: dict[catalog.Name, str] = {}
+
+    def compare(self, entry: Entry) -> None:
+        """Compare an entry with the object of its name. The `search_path` must be empty, as it was for pg_dump."""
+        # pg_dump may define a view with a placeholder, which a later rule replaces.
+        name = (entry.namespace, entry.name.removesuffix(" _RETURN"))
+        is_definition = entry.kind in _KINDS or name[1] != entry.name
+        is_of_library = entry.namespace == self._namespace and entry.name.startswith(PREFIX) and "(" in entry.name
+        if not is_definition or is_of_library or name not in self._bodies:
+            return
+        oid, body = self._bodies[name]
+        if body is None:  # Reading a view's definition locks the view, so only those of the backup are read.
+            body = self._read_view(oid)
+        text = body.encode(self._connection.info.encoding)
+        if any(text + ending in entry.sql for ending in _ENDINGS):
+            self._changed.pop(name, None)
+        else:
+            self._changed.setdefault(name, entry.kind.lower())
+
+    def _read_view(self, oid: int) -> str:
+        with self._connection.transaction(force_rollback=True):
+            # The session may have the database's formats, whereas pg_dump has written constants in these.
+            execute(self._connection, "SET LOCAL datestyle = ISO; SET LOCAL intervalstyle = postgres")
+            return str(value(self._connection, _VIEW_BODY, oid))
+
+    def report(self, differences: Differences) -> None:
+        for name, kind in self._changed.items():
+            differences.add(f"the {kind} {'.'.join(name)} keeps its definition, whose text differs from the backup's")
