@@ -24,11 +24,17 @@ class Differences:
 
     def __init__(self) -> None:
         self._log_texts: dict[Difference, str] = {}
+        self._columns: dict[Difference, list[str]] = {}
 
     def add(self, description: str, statement: str | None = None, *, may_be_secret: bool = False) -> None:
         """Note a difference once. A statement that `may_be_secret` stays out of logs and error messages."""
         difference = Difference(description, statement)
         self._log_texts[difference] = description if may_be_secret else str(difference)
+
+    def add_defaulted_columns(self, columns: list[str]) -> None:
+        description = f"columns that are not in the backup were set to their defaults: {', '.join(columns)}"
+        self.add(description)
+        self._columns[Difference(description)] = columns
 
     def as_tuple(self) -> tuple[Difference, ...]:
         return tuple(self._log_texts)
@@ -38,8 +44,9 @@ class Differences:
 
     def log(self) -> None:
         for difference, text in self._log_texts.items():
+            columns = self._columns.get(difference, [])
             logger.warning(
                 "the restored database differs from the backup: %s",
                 text,
-                extra={"event": "restore", "left_out": [difference.description]},
+                extra={"event": "restore", "left_out": [difference.description], "columns": columns},
             )

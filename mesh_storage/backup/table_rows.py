@@ -35,7 +35,7 @@ def load(
     types = catalog.list_stored_columns(connection, target)
     _check_names(target, names, types)
     if new := [f"{target}.{name}" for name in types if name not in names]:
-        differences.add(f"columns that are not in the backup were set to their defaults: {', '.join(new)}")
+        differences.add_defaulted_columns(new)
     changed = [name for name in names if dumped_types.get(name, types[name]) != types[name]]
     with _redacting_data_errors(target):
         if not changed and not merges:
