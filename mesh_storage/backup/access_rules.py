@@ -73,7 +73,7 @@ class AccessRules:
         """The owner of the library's tables in the backup."""
         self._replaced_owners = set[str]()
         self._default_privileges = rows(connection, _DEFAULT_PRIVILEGES)
-        """What the target grants on each new object of the restoring role, before it gets the backup's defaults."""
+        """The target's grants on each new object of the restoring role, without those that the backup adds."""
 
     def note_entry(self, entry: Entry) -> None:
         if entry.kind == "TABLE":

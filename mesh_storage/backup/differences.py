@@ -11,7 +11,7 @@ class Difference:
     """Something that a restore has left out, or that is not as it was in the backup's database."""
 
     description: str
-    """What differs, and why."""
+    """The object that differs, and the reason."""
     statement: str | None = None
     """The SQL that removes the difference, if there is any. It may need a role with more privileges."""
 

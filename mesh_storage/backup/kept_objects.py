@@ -20,7 +20,7 @@ _BODIES = """
     WHERE NOT EXISTS (SELECT FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'e')
 """
 _ENDINGS = (b";", b"\n  WITH ", b"$;", b"_")
-"""What follows a whole definition: its semicolon, an option of a view, or the rest of a dollar quote."""
+"""The text after a whole definition: its semicolon, an option of a view, or the rest of a dollar quote."""
 _VIEW_BODY = "SELECT rtrim(pg_get_viewdef(%s::oid), ';')"
 
 

@@ -14,7 +14,7 @@ _HAS_DEFAULT_PATH = """
 
 
 class Entered(NamedTuple):
-    """What it took to select the library's schema."""
+    """The steps that were needed to select the library's schema."""
 
     is_created: bool = False
     is_redirected: bool = False

@@ -176,7 +176,7 @@ def choose_for_data(data: Path, account: Account) -> Path:
 
 
 def list_alternatives(account: Account, at_least: int, also: Path | None) -> list[Path]:
-    """Return the servers of at least a major version that `choose_for_new_data` has passed over for that version.
+    """Return the servers of at least a major version that `choose_for_new_data` has skipped for that version.
 
     They may have other extensions. `also` names a directory that the search may miss.
     """
