@@ -13,8 +13,8 @@ OPEN_UNIT: ContextVar[Any] = ContextVar("mesh_storage unit of work", default=Non
 """The context manager of the innermost writable unit of work, of either API. Tasks and threads may inherit it."""
 EDITING: ContextVar[Any] = ContextVar("mesh_storage transaction", default=None)
 """The `CallerObjects` that record the edits of outside objects in this context, so that a rollback can undo them."""
-IN_REQUEST = ContextVar("mesh_storage request", default=False)
-"""Whether this is the context of a web request that has a unit of work."""
+REQUEST: ContextVar[Any] = ContextVar("mesh_storage request", default=None)
+"""In a web request that has a unit of work, a mapping from each pool to the request's `Admission`."""
 
 
 def find_call_site() -> str:

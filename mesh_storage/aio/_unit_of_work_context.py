@@ -1,17 +1,16 @@
 """The `with` block of a unit of work, which acquires a transaction from the pool and always releases it."""
 
 import logging
-from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from types import TracebackType
-from typing import Any, NoReturn, Self
+from typing import NoReturn, Self
 
 from sqlalchemy.exc import PendingRollbackError
 
 from mesh_storage._adapters.sqlalchemy.object_state import is_edited
 from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, failed_before
-from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.options import TransactionOptions, WebRequest
 from mesh_storage._postgres.transaction.retry import Retry
 from mesh_storage._util.callers import EDITING, OPEN_UNIT, find_call_site, is_first_report
 from mesh_storage._util.clock import now
@@ -149,10 +148,10 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         self._commits = False
         return self
 
-    def serve_request(self, handler: object, admit: Callable[[TransactionOptions], Any], *, in_threads: bool) -> None:
+    def serve_request(self, handler: object, request: WebRequest, *, in_threads: bool) -> None:
         """Make this the unit of work of a web request, before the block begins."""
         self.handler = handler
-        self._options = self._options._replace(admit=admit)
+        self._options = self._options._replace(request=request)
         self._spans_threads = in_threads
 
     def is_owned_by(self, caller: object) -> bool:

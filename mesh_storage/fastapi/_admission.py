@@ -105,11 +105,12 @@ class Line:
 
 
 class Admission:
-    """One request's claim to the connections of one pool. Only `admit_thread` may be called outside the event loop."""
+    """One request's claim to the connections of one pool. A sync storage calls `admit` in a handler's thread."""
 
     def __init__(self, connection: HTTPConnection, pool: Any, *, in_threads: bool) -> None:
         self._connection = connection
         self._pool = pool
+        self._in_threads = in_threads
         self._line = Line.get(pool, in_threads=in_threads)
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
@@ -130,8 +131,16 @@ class Admission:
         self._state = "reserved"
         self._loop.call_later(_RESERVED_S, self._end_reservation)
 
-    async def admit(self, options: TransactionOptions) -> TransactionOptions:
+    def admit(self, options: TransactionOptions) -> Any:
         """Wait until the request has a place, and return the options with the remaining timeout."""
+        return self._admit_thread(options) if self._in_threads else self._admit_task(options)
+
+    def note_connection(self) -> None:
+        with self._state_lock:
+            if self._state != "ended":
+                self._pool.reserve.add_request(self)
+
+    async def _admit_task(self, options: TransactionOptions) -> TransactionOptions:
         if self._use_place("reserved"):
             return options
         started = now()
@@ -143,8 +152,7 @@ class Admission:
                     raise RequestEndedError
         return options.after(now() - started)
 
-    def admit_thread(self, options: TransactionOptions) -> TransactionOptions:
-        """Do the same as `admit` for a sync storage."""
+    def _admit_thread(self, options: TransactionOptions) -> TransactionOptions:
         if self._use_place("reserved"):
             return options
         if threading.get_ident() != self._loop_thread:
@@ -176,7 +184,6 @@ class Admission:
         with self._state_lock:
             if self._state == expected:
                 self._state = "used"
-                self._pool.reserve.add_request(self)
             return self._state == "used"
 
     def _end_reservation(self) -> None:
@@ -198,7 +205,7 @@ class Admission:
         threads = to_thread.current_default_thread_limiter()
         threads.total_tokens += 1
         try:
-            return await self.admit(options)
+            return await self._admit_task(options)
         finally:
             threads.total_tokens -= 1
 

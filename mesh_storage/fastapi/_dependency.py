@@ -12,7 +12,7 @@ from mesh_storage._postgres.replication import ReplicaRequirements
 from mesh_storage._postgres.transaction.options import Durability, Isolation, TransactionOptions
 from mesh_storage._util.arguments import YEAR_S, Duration, check_seconds
 from mesh_storage.fastapi._request_units import UnitOptions, provide_unit
-from mesh_storage.fastapi._storages import LIFESPAN_STORAGES, Storage, find_storage, get_pool, get_storage
+from mesh_storage.fastapi._storages import Storage, choose_storage, find_storage, get_pool, get_storage
 
 _dependencies = WeakValueDictionary[tuple[Storage | None, UnitOptions], params.Depends]()
 
@@ -72,20 +72,10 @@ def _create_opener(given: Storage | None, options: UnitOptions) -> Callable[...,
     source = params.Depends(get_storage) if given is None else params.Depends(find_storage, scope="function")
 
     async def open_unit(connection: HTTPConnection, found: Annotated[Any, source]) -> AsyncGenerator[object]:
-        storage = found
-        if given is not None and (found is None or not _is_of_lifespan(given, connection)):
-            storage = given
-        async with provide_unit(connection, storage, options) as uow:
+        async with provide_unit(connection, choose_storage(connection, given, found), options) as uow:
             yield uow
 
     return open_unit
-
-
-def _is_of_lifespan(storage: Storage, connection: HTTPConnection) -> bool:
-    """Return whether `get_storage` stands for this storage, and not for that of another database."""
-    if (started := getattr(connection.app.state, "mesh_storage", None)) is not None:
-        return started is storage
-    return storage in LIFESPAN_STORAGES  # A test that overrides the storage often skips the lifespan.
 
 
 def _create_dependency(opener: Callable[..., AsyncGenerator[object]]) -> params.Depends:

@@ -8,8 +8,9 @@ from typing import Any
 
 from fastapi.requests import HTTPConnection
 
+from mesh_storage._postgres.transaction.commits import IN_DOUBT
 from mesh_storage._postgres.transaction.options import Durability, Isolation
-from mesh_storage._util.callers import IN_REQUEST
+from mesh_storage._util.callers import REQUEST
 from mesh_storage._util.clock import now
 from mesh_storage.errors import StorageTimeoutError, UnavailableError
 from mesh_storage.fastapi._admission import Admission
@@ -48,11 +49,14 @@ async def provide_unit(connection: HTTPConnection, storage: Storage, options: Un
         try:
             async with block as uow:
                 units[key] = uow
+                transaction = uow._transaction  # noqa: SLF001
+                if not options.read_only:
+                    connection.scope.setdefault("mesh_storage.commits", []).append(transaction.commits)
                 try:
                     yield uow
                 finally:  # The handler may have caught the error.
-                    _note_outage(admission, uow._transaction.failure)  # noqa: SLF001
-                    _note_outage(admission, uow._transaction.connection.aborted_by)  # noqa: SLF001
+                    _note_outage(admission, transaction.failure)
+                    _note_outage(admission, transaction.connection.aborted_by)
         except Exception as error:
             _note_outage(admission, error)
             raise
@@ -70,7 +74,7 @@ async def _admit(connection: HTTPConnection, storage: Storage, options: UnitOpti
         return
     in_threads = isinstance(storage, MeshStorage)
     admission = admissions[pool] = Admission(connection, pool, in_threads=in_threads)
-    token = IN_REQUEST.set(True)
+    token = REQUEST.set(admissions)
     try:
         # A replica can serve a read while the primary is busy. A sync request would occupy a thread if it cannot.
         if in_threads or not options.replica:
@@ -79,20 +83,22 @@ async def _admit(connection: HTTPConnection, storage: Storage, options: UnitOpti
     finally:
         del admissions[pool]
         admission.end()
-        IN_REQUEST.reset(token)
+        REQUEST.reset(token)
 
 
 def _create_block(
     connection: HTTPConnection, storage: Storage, options: UnitOptions, admission: Admission, waited: float
 ) -> Any:
+    in_threads = isinstance(storage, MeshStorage)
     block: Any = storage.begin(**asdict(options))
     block.shorten_timeout(waited)
-    handler = inspect.unwrap(connection.scope["endpoint"])
-    if not isinstance(storage, MeshStorage):
-        block.serve_request(handler, admission.admit, in_threads=False)
-        return block
-    block.serve_request(handler, admission.admit_thread, in_threads=True)
-    return SyncBlock(block, may_block_on_entry=not block.is_lazy)
+    block.serve_request(inspect.unwrap(connection.scope["endpoint"]), admission, in_threads=in_threads)
+    return SyncBlock[Any](block, may_block_on_entry=not block.is_lazy) if in_threads else block
+
+
+def may_have_committed(connection: HTTPConnection) -> bool:
+    """Return whether a unit of work of the request may have stored something."""
+    return any(commits.progress >= IN_DOUBT for commits in connection.scope.get("mesh_storage.commits", ()))
 
 
 def _note_outage(admission: Admission, error: BaseException | None) -> None:

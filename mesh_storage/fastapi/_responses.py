@@ -9,6 +9,7 @@ from fastapi.websockets import WebSocketState
 
 from mesh_storage import errors
 from mesh_storage._postgres.transaction.error_mapping import RequestEndedError
+from mesh_storage.fastapi._request_units import may_have_committed
 
 logger = logging.getLogger("mesh_storage")
 
@@ -53,7 +54,8 @@ async def _respond(connection: Request | WebSocket, error: Exception) -> Respons
         body |= {name: value for name in ("field", "index") if (value := getattr(error, name, None)) is not None}
     elif code is HTTPStatus.SERVICE_UNAVAILABLE:
         logger.warning("a request failed: %s", error, extra={"event": "request", "status": code.value})
-        if isinstance(error, errors.MeshStorageError) and error.retryable and error.committed == "no":
+        is_retryable = isinstance(error, errors.MeshStorageError) and error.retryable and error.committed == "no"
+        if is_retryable and not may_have_committed(connection):
             headers["Retry-After"] = "1"
     else:
         logger.error("a request failed", exc_info=error, extra={"event": "request", "status": code.value})

@@ -52,6 +52,34 @@ async def get_storage(connection: HTTPConnection) -> Any:
     return storage
 
 
+def choose_storage(connection: HTTPConnection, given: Storage | None, found: Any) -> Any:
+    """Return the storage of `unit_of_work(given)`. `found` is the result of `get_storage` or of its override.
+
+    Raises:
+        ConfigurationError: The override is no storage, or it is unclear whether it replaces `given`.
+    """
+    if given is not None and (found is None or found is given or not _is_of_lifespan(connection, given)):
+        return given
+    if not hasattr(found, "_pool"):
+        raise ConfigurationError(
+            f"the override of get_storage must return a MeshStorage or an AsyncMeshStorage, not {type(found).__name__}"
+        )
+    return found
+
+
+def _is_of_lifespan(connection: HTTPConnection, storage: Storage) -> bool:
+    """Return whether `get_storage` stands for this storage, and not for that of another database."""
+    if (started := getattr(connection.app.state, "mesh_storage", None)) is not None:
+        return started is storage
+    # A test that overrides the storage often skips the lifespan. One that wraps ours has then not even created it.
+    if not LIFESPAN_STORAGES:
+        raise ConfigurationError(
+            "get_storage is overridden, but your lifespan has not run, so it is unknown whether the override replaces "
+            "the storage of unit_of_work(storage); use unit_of_work() instead, or override that dependency too"
+        )
+    return storage in LIFESPAN_STORAGES
+
+
 class _FindStorage:
     """Like `get_storage`, but returns None instead of raising. The two are equal, so one override replaces both."""
 

@@ -30,6 +30,10 @@ class AsyncNodes(AsyncNodeRepository[Node]):
         return 2 * await self.count()
 
 
+async def enter(stack, block):
+    return stack.enter_context(block) if hasattr(block, "__enter__") else await stack.enter_async_context(block)
+
+
 def count_statuses(responses):
     return Counter(response.status_code for response in responses)
 
@@ -89,24 +93,27 @@ def test_request_with_a_connection_finishes_its_direct_calls(open_lazily, pool_s
     async def main():
         async with serve(app, storage) as client, AsyncExitStack() as stack:
             for _ in range(background):
-                block = storage.begin()
-                uow = stack.enter_context(block) if is_sync else await stack.enter_async_context(block)
+                uow = await enter(stack, storage.begin())
                 await call(uow.nodes.count)
             return await asyncio.gather(*(client.post("/") for _ in range(pool_size + 2)))
 
     assert count_statuses(asyncio.run(main())) == {200: pool_size + 2}
 
 
-def test_request_with_two_units_of_work_finishes_a_direct_call(open_lazily):
-    storage = open_lazily(pool_size=3)
+@pytest.mark.parametrize("pool_size", [1, 3])
+def test_request_with_further_units_of_work_finishes_a_direct_call(open_lazily, pool_size):
+    storage = open_lazily(pool_size=pool_size)
     app = FastAPI()
 
     @app.post("/")
     async def report(reader: Reader, uow: Unit):
         await asyncio.gather(call(reader.nodes.count), call(uow.nodes.count))
-        await call(storage.nodes.count)
+        async with AsyncExitStack() as stack:
+            nested = await enter(stack, storage.begin())
+            await call(nested.nodes.count)
+            await call(storage.nodes.count)
 
-    assert count_statuses(request_all(app, storage, *["/"] * 6)) == {200: 6}
+    assert count_statuses(request_all(app, storage, *["/"] * 4)) == {200: 4}
 
 
 def test_requests_that_have_not_used_their_units_block_no_other(open_lazily):

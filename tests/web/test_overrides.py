@@ -1,12 +1,14 @@
 """A test that overrides a dependency never writes to the application's own database."""
 
+from contextlib import asynccontextmanager
 from typing import Annotated, Any
 
 import pytest
 from fastapi import Depends, FastAPI
 
-from mesh_storage import MeshStorage
+from mesh_storage import ConfigurationError, MeshStorage
 from mesh_storage.fastapi import get_storage, lifespan, unit_of_work
+from mesh_storage.fastapi._storages import LIFESPAN_STORAGES
 from tests.web.conftest import TestClient, call
 
 WRAPPINGS = pytest.mark.parametrize("wrap", [lambda dependency: dependency, Depends], ids=["plain", "wrapped"])
@@ -77,3 +79,21 @@ def test_dependency_can_be_overridden_with_another(mesh_storage, substitute):
     app.dependency_overrides[unit_of_work(mesh_storage)] = unit_of_work(substitute)
     TestClient(app).post("/")
     assert count_entries(mesh_storage, substitute) == [0, 1]
+
+
+def test_unclear_or_invalid_override_raises(mesh_storage, substitute):
+    LIFESPAN_STORAGES.clear()
+
+    @asynccontextmanager
+    async def start(app):
+        async with lifespan(mesh_storage)(app):
+            yield
+
+    app = FastAPI(lifespan=start)
+    app.post("/named", dependencies=[unit_of_work(mesh_storage)])(lambda: None)
+    app.post("/unnamed", dependencies=[unit_of_work()])(lambda: None)
+    app.dependency_overrides[get_storage] = lambda: substitute.with_options(timeout=1)
+    with pytest.raises(ConfigurationError, match="override that dependency too"):
+        TestClient(app).post("/named")
+    with pytest.raises(ConfigurationError, match="not StorageView"):
+        TestClient(app).post("/unnamed")

@@ -12,7 +12,16 @@ from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException
 from fastapi.responses import StreamingResponse
 from sqlalchemy import Engine, event, text
 
-from mesh_storage import ClosedError, ConfigurationError, InvalidInputError, MeshStorage, Node, Settings, UnitOfWork
+from mesh_storage import (
+    ClosedError,
+    ConfigurationError,
+    InvalidInputError,
+    MeshStorage,
+    Node,
+    Settings,
+    UnavailableError,
+    UnitOfWork,
+)
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.fastapi import get_storage, lifespan, unit_of_work
 from tests.web.conftest import TestClient, call, request_all, serve
@@ -250,3 +259,18 @@ def test_session_refuses_objects_after_its_block(mesh_storage):
             method(entity)
     assert not list(session)
     session.close()
+
+
+@pytest.mark.parametrize(("commits", "expected"), [(False, "1"), (True, None)])
+def test_retry_is_not_advised_after_a_commit_of_the_request(open_lazily, commits, expected):
+    app = FastAPI()
+
+    @app.post("/")
+    async def write(uow: Annotated[Any, unit_of_work()]):
+        await call(uow.state.put, "key", b"")
+        if commits:
+            await call(uow.commit)
+        raise UnavailableError
+
+    (response,) = request_all(app, open_lazily(), "/")
+    assert (response.status_code, response.headers.get("Retry-After")) == (503, expected)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import cache
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, Protocol, get_args
 
 from psycopg import sql
 
@@ -19,6 +19,15 @@ Durability = Literal["strict", "relaxed"]
 """Whether `commit()` waits for the commit to reach the disk (`strict`) or returns earlier (`relaxed`)."""
 
 _ISOLATIONS = (None, *get_args(Isolation))
+
+
+class WebRequest(Protocol):
+    """A web request's claim to the connections of a pool."""
+
+    def admit(self, options: TransactionOptions) -> Any:
+        """Wait for the request's turn, and return the options with the remaining timeout. The async API awaits this."""
+
+    def note_connection(self) -> None: ...
 
 
 class TransactionOptions(NamedTuple):
@@ -45,11 +54,8 @@ class TransactionOptions(NamedTuple):
     """
     has_default_isolation: bool = False
     """Whether `isolation` is the server's default, and not the caller's choice."""
-    admit: Callable[[TransactionOptions], Any] | None = None
-    """For a web request, a function that waits until the request may take a connection to the primary.
-
-    It returns the options with the remaining timeout. The async API awaits the result.
-    """
+    request: WebRequest | None = None
+    """The web request whose dependency has opened the unit of work."""
 
     def check(self) -> None:
         if not isinstance(self.read_only, bool):

@@ -1,13 +1,15 @@
 """Limit the connections in use.
 
-The limit falls while the server refuses more connections or the password provider fails. It rises by one if web
+The limit falls while the server refuses more connections or the password provider fails. It rises briefly if web
 requests would otherwise wait for each other.
 """
 
 import asyncio
+import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 from mesh_storage._postgres.error_translation import TOO_MANY_CONNECTIONS
 from mesh_storage._util.clock import now
@@ -18,6 +20,7 @@ _INTERVAL_S = 0.25
 """Seconds between attempts to grow again, and between closing spare connections."""
 _INTERVALS = 240
 """The number of intervals after a refusal during which the pool keeps no spare connections."""
+_RESERVED_UNITS = 2
 _STALL_S = 0.05
 """Seconds without a released slot after which a waiting caller asks whether it has an alternative."""
 
@@ -128,42 +131,53 @@ class AsyncFairSemaphore:
 
 
 class AsyncReserve:
-    """The right to open one connection outside the pool, while web requests hold connections.
+    """The connections that may be opened outside the pool, so that the web requests which hold the others can finish.
 
-    Requests leave one connection of the pool free for their direct calls, but a background task or a request's second
-    unit of work may take it. The requests would then wait for each other until `pool_timeout`.
+    Requests leave one connection of the pool free, but a background task or a request's second unit of work may take
+    it. The requests would then wait for each other until `pool_timeout`. The reserve serves one direct call at a time,
+    and also the further units of work of one request.
     """
 
     def __init__(self) -> None:
         self._requests = set[object]()
-        self._holders: dict[None, object] = {}
-        """Has at most one item. Unlike a test and an assignment, `setdefault` is atomic."""
-
-    @property
-    def is_offered(self) -> bool:
-        return bool(self._requests)
+        self._loans: dict[object, object] = {}
+        """The request of each ticket or open connection, or None for a direct call."""
+        self._lock = threading.RLock()
 
     def add_request(self, request: object) -> None:
+        """Record that a request holds a connection."""
         self._requests.add(request)
 
     def remove_request(self, request: object) -> None:
         self._requests.discard(request)
 
-    def take(self, holder: object) -> bool:
-        """Return whether the holder may open the connection."""
-        return self.is_offered and self._holders.setdefault(None, holder) is holder
+    def offer(self, ticket: object, request: object, *, is_direct_call: bool) -> Callable[[], bool] | None:
+        """Return a function that tries to take a connection from the reserve, or None if the caller may not."""
+        if is_direct_call:
+            return partial(self._take, ticket, None, 1) if self._requests else None
+        return None if request is None else partial(self._take, ticket, request, _RESERVED_UNITS)
 
-    def is_held_by(self, holder: object) -> bool:
-        return holder is not None and self._holders.get(None) is holder
+    def is_held_by(self, ticket: object) -> bool:
+        return ticket in self._loans
 
-    def pass_on(self, holder: object, connection: object) -> None:
-        """Let an open connection hold the reserve until that connection is given back."""
-        if self.is_held_by(holder):
-            self._holders[None] = connection
+    def pass_on(self, ticket: object, connection: object) -> None:
+        """Let the loan last until its connection is given back."""
+        with self._lock:
+            if ticket in self._loans:
+                self._loans[connection] = self._loans.pop(ticket)
 
     def give_back(self, holder: object) -> None:
-        if self.is_held_by(holder):
-            self._holders.clear()
+        self._loans.pop(holder, None)
+
+    def _take(self, ticket: object, request: object, limit: int) -> bool:
+        if request is not None and request not in self._requests:  # It may get its first connection while it waits.
+            return False
+        with self._lock:
+            rivals = [other for other in self._loans.copy().values() if (other is None) == (request is None)]
+            if len(rivals) >= limit or any(other is not request for other in rivals):
+                return False
+            self._loans[ticket] = request
+            return True
 
 
 class AsyncConnectionLimit:
