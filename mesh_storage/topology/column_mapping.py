@@ -31,6 +31,7 @@ from mesh_storage.topology.grids import find_column
 from mesh_storage.topology.records import (
     CONVERT,
     ENDS,
+    FURTHER_LABEL,
     GENERATED_ID,
     HEADER,
     LENIENT,
@@ -55,7 +56,7 @@ _NO_ADDRESS = re.compile(rf"range|pool|prefix|block|scope|broadcast|(start|end)(
 """Matches the headers of ranges and version numbers, whose values may look like addresses."""
 _MAYBE_OWN = re.compile(r"network|(back|front)[ _-]?end|loopback.*|dns[ _-]?name")
 """Matches the words that prevent a guess, although the addresses under them may belong to the rows."""
-_ADDRESS_HINT = re.compile(r"\d\.\d+\.\d+\.\d|:[\da-fA-F]*:")
+_ADDRESS_HINT = re.compile(r"\d\.\d+\.\d+\.\d|\w\.[^\W\d]|:[\da-fA-F]*:")
 _DNS_HEADER = re.compile(r"fqdn|(dns|host)name")
 _SECOND_ADDRESS = re.compile(r"bmc|ipmi|^ilo|drac|oob|^old|old$|^prev|former|backup")
 _OTHER_SUBJECT = re.compile(r"^(vm|guest|virtualmachine|instance|container|pod)(name)?$|^neighbou?r(?!s|count)")
@@ -320,18 +321,24 @@ class ColumnMapping:
         others = [
             other
             for other in self._list_unused()
-            if find_column("nodes", other) == "name" and normalized(other) not in COMMON_VALUES
+            if find_column("nodes", other) == "name" and self._may_name_rows(other)
             if self._table.samples[other] and not has_addresses(self._table.samples[other])
         ]
         if others and self._has_hosts(header):
             self.headers |= {"name": others[0], "ip_address": header}
             self.guessed.add("ip_address")
 
+    def _may_name_rows(self, header: str) -> bool:
+        """Return False for a header such as `Switch`, which may name another device. OpenSSH's `Host` is an alias."""
+        word = normalized(header)
+        return word not in COMMON_VALUES or (word in ("host", "device") and _has_names(self._table.samples[header]))
+
     def _has_hosts(self, header: str) -> bool:
         return normalized(header) in _HOST_HEADERS and has_addresses(self._table.samples[header], is_host)
 
     def _has_host_addresses(self, header: str) -> bool:
-        return normalized(header) in _HOST_HEADERS and has_addresses(self._table.samples[header])
+        values = self._table.samples[header]
+        return normalized(header) in _HOST_HEADERS and has_addresses(values) and all(map(is_host, values))
 
     def is_address_as_name(self, name: str) -> bool:
         """Return whether a node's name is also its address. Under a header such as `Name`, a dot proves nothing."""
@@ -395,7 +402,11 @@ class ColumnMapping:
         word = normalized(header)
         if recognize_header("nodes", header):
             return find_column("nodes", header) in ("name", "id") and word not in ROLES
-        if _PART.fullmatch(word) or (_ATTRIBUTE.fullmatch(word) and word not in ("asset", "assetid")):
+        if (
+            header == FURTHER_LABEL
+            or _PART.fullmatch(word)
+            or (_ATTRIBUTE.fullmatch(word) and word not in ("asset", "assetid"))
+        ):
             return False
         # A table usually starts with what its rows describe, as in `Camera` or `Tower ID`.
         is_first = self._table.is_grid and header == next(iter(self._table.samples))
@@ -503,10 +514,13 @@ def may_be_own_address(header: str) -> bool:
 
 def find_unread_address(row: Row) -> str | None:
     """Return the header of a cell that mentions an address which may be the row's own, or its second one."""
-    if not _ADDRESS_HINT.search(str([*row.cells.values()])):  # This spares most rows of a large graph the parsing.
-        return None
     for header, cell in row.cells.items():
-        if (may_be_own_address(header) or _SECOND_ADDRESS.search(normalized(header))) and mentions_address(cell):
+        if not _ADDRESS_HINT.search(str(cell)):  # This spares most cells of a large graph the parsing.
+            continue
+        word = normalized(header)
+        if (_DNS_HEADER.search(word) or word in _HOST_HEADERS) and is_host(cell):
+            return header
+        if (may_be_own_address(header) or _SECOND_ADDRESS.search(word)) and mentions_address(cell):
             return header
     return None
 

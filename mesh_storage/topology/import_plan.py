@@ -55,6 +55,10 @@ _UNCERTAIN = (
     "several nodes are called {}, and the file changes them or their routes, but it is unclear which stored node is "
     "which; give each its stored name, such as {}, and each new one a name of its own, or import into a new --mesh"
 )
+_RENUMBERED = (
+    "the file changes nodes without a label, or their routes, but an edit renumbers them, so it is unclear which "
+    "stored node is which; label each with its stored name, and each new one with a name of its own"
+)
 _PREVIEW_ROWS = 10
 """The number of added rows, and of changed rows, that the preview shows for each table."""
 
@@ -119,9 +123,11 @@ class ImportPlan:
         self._plan_meshes()
         siblings = self._read_nodes()
         self._renamed, self._uncertain_names = match_suffixes(topology.nodes, siblings, self._find_address)
-        self._uncertain: dict[str, Record] = {}
-        """The records of the nodes that may be paired with the wrong stored node, by id."""
-        self._refused_names: set[str] = set()
+        numbered = [node for node in topology.nodes if node.is_numbered]
+        self._has_stored_numbers = any(self._find_address(node, node.values["name"]) for node in numbered)
+        self._uncertain: dict[str, tuple[Record, str]] = {}
+        """The record and the problem of each node that may be paired with the wrong stored node, by id."""
+        self._reported: set[str] = set()
         self._match_other_names()
         self._plan_nodes()
         self._plan_routes()
@@ -149,8 +155,7 @@ class ImportPlan:
     def _read_nodes(self) -> dict[str, list[str]]:
         """Read the nodes that the file may mean. Return the names to which an earlier import has added suffixes."""
         topology = self._topology
-        may_repeat = (node for node in topology.nodes if node.is_lenient or topology.address_defaults_to_name)
-        stems = {node.repeated_name or node.values["name"] for node in may_repeat}
+        stems = {node.repeated_name or node.values["name"] for node in topology.nodes}
         suffixed = sa.select(Node.name).where(Node.name.like("% (%)"))
         siblings = find_siblings(stems, self._uow.session.scalars(suffixed) if stems else ())
         names = {record.values["name"] for record in topology.nodes}
@@ -221,7 +226,8 @@ class ImportPlan:
                 if self._nodes.get(name):
                     self._notes[_SHARED_NAME].append(name)
                 mesh_id = None if mesh is _ANY_MESH else self._mesh_ids[mesh]
-                added = self._add("nodes", {"ip_address": drop_prefix_length(name), **values, "mesh_id": mesh_id})
+                address = drop_prefix_length((record.has_address_as_name and record.repeated_name) or name)
+                added = self._add("nodes", {"ip_address": address, **values, "mesh_id": mesh_id})
                 self._nodes[name][mesh_id] = added
                 seen[added["id"]] = record
                 self._pair_node(record, added, is_written=True)
@@ -238,20 +244,21 @@ class ImportPlan:
     def _pair_node(self, record: Record, node: Values, *, is_written: bool) -> None:
         """Record which stored or new node a row of the file stands for."""
         self._in_file[record.values["name"]].append(node)
-        if (record.values.get("mesh"), record.values["name"]) in self._uncertain_names:
-            self._uncertain[node["id"]] = record
+        if name := self._uncertain_names.get((record.values.get("mesh"), record.values["name"])):
+            self._uncertain[node["id"]] = record, _UNCERTAIN.format(quoted(name), quoted(f"{name} (2)"))
+        elif record.is_numbered and self._has_stored_numbers:
+            self._uncertain[node["id"]] = record, _RENUMBERED
         if is_written:
             self._check_identity(node["id"])
 
     def _check_identity(self, *node_ids: str) -> None:
-        """Refuse to write a node or its route, if the row may mean another of the stored nodes with its name."""
+        """Refuse to write a node or its route, if the row may mean another of the stored nodes."""
         for node_id in node_ids:
-            if (record := self._uncertain.get(node_id)) is None:
-                continue
-            name = self._uncertain_names[record.values.get("mesh"), record.values["name"]]
-            if name not in self._refused_names:
-                self._refused_names.add(name)
-                self._problem(record, "name", _UNCERTAIN.format(quoted(name), quoted(f"{name} (2)")))
+            if node_id in self._uncertain:
+                record, message = self._uncertain[node_id]
+                if message not in self._reported:
+                    self._reported.add(message)
+                    self._problem(record, "name", message)
 
     def _matches(self, name: str, mesh: Any) -> list[Values]:
         """Return the nodes that a name may refer to. If the file names no mesh, a node without a mesh is preferred."""

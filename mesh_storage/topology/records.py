@@ -29,6 +29,8 @@ EMPTY = sentinel("EMPTY")
 """Stands for an empty cell."""
 GENERATED_ID = re.compile(r"n?\d+(::n\d+)*")
 """Matches the ids of networkx, igraph and yEd."""
+FURTHER_LABEL = "second_label"
+"""The header of a drawn node's further labels that contain addresses. yEd does not declare their meaning."""
 SAMPLE_SIZE = 200
 """The number of values by which a column is recognized."""
 
@@ -64,6 +66,10 @@ class Record:
     """The headers to pass as `columns` to confirm the guesses, by column name."""
     has_address_as_name: bool = False
     """Whether the node's name is an IP address or a DNS name, which a new node gets if it has no other address."""
+    is_in_graph: bool = False
+    """Whether the node comes from a GraphML or node-link file, in which several nodes may have one label."""
+    is_numbered: bool = False
+    """Whether the node is named after an id that its editor changes, as yEd does when it saves a drawing."""
     unread_address: str | None = None
     """For a node without an address, the header of a cell that seems to contain one."""
 
@@ -204,6 +210,8 @@ class Row(NamedTuple):
     """The id that the file's structure gives a node."""
     bidirectional: bool | None = None
     """The direction that the file's structure gives a link."""
+    is_drawn: bool = False
+    """Whether the row is a shape of a drawing."""
 
 
 class Layout(Enum):

@@ -189,7 +189,7 @@ class Collector:
     def _reject_repeated_names(self) -> None:
         """Reject the nodes whose name is taken, unless they have their own ids in a graph without addresses."""
         with_own_id: set[int] = set()
-        if self.topology.address_defaults_to_name:
+        if self._has_only_graphs and not any("ip_address" in node.values for node in self.topology.nodes):
             with_own_id = {id(node) for ids in self._ids.values() for node in ids.values()}
         first_nodes: dict[NodeKey, Record] = {}
         accepted: list[Record] = []

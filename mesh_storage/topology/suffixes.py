@@ -85,6 +85,11 @@ def match_suffixes(
         wanted = {node.values["name"]: node.values.get("ip_address") for node in group}
         unlisted = [sibling for sibling in siblings.get(name, ()) if (mesh, sibling) not in taken]
         stored = {candidate: find_stored_address(group[0], candidate) for candidate in (*wanted, *unlisted)}
+        if _is_named_exactly(group[0]):
+            # An earlier, lenient import may have stored this row with a suffix.
+            if wanted[name] is not None and wanted[name] != stored[name] and wanted[name] in stored.values():
+                match.uncertain[mesh, name] = name
+            continue
         final_names = _match_addresses(wanted, stored)
         match.renamed.update({(mesh, old): new for old, new in final_names.items()})
         match.uncertain.update({(mesh, row): name for row in _list_uncertain(wanted, stored, final_names)})
@@ -99,6 +104,11 @@ def _find_shared_name(node: Record, siblings: dict[str, list[str]]) -> str | Non
     # The caller of `import_topology` may have given the node a name of its own.
     is_renamed = name not in (node.repeated_name, _add_suffix(node.repeated_name, _read_suffix(name)))
     return None if is_renamed else node.repeated_name
+
+
+def _is_named_exactly(node: Record) -> bool:
+    """Return whether a row's name is meant as a key, unlike a graph's label or a console server's address."""
+    return not (node.is_lenient or node.is_in_graph or node.repeated_name or node.has_address_as_name)
 
 
 def _list_uncertain(

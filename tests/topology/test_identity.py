@@ -92,6 +92,35 @@ def test_lenient_import_needs_the_addresses_to_tell_nodes_apart(load, mesh_stora
     assert list_addresses(mesh_storage) == {"printer": "10.0.0.1", "printer (2)": "10.0.1.2"}
 
 
+def test_strict_row_does_not_take_over_the_address_of_a_node_with_a_suffix(load):
+    load("name,ip_address\nprinter,10.0.0.1\nprinter,10.0.0.2\n", strict=False)
+    with pytest.raises(topology.InvalidFileError, match="unclear which stored node"):
+        load("name,ip_address\nprinter,10.0.0.2\n")
+    assert load("name,ip_address\nprinter,10.0.0.3\n").nodes.changed == 1
+
+
+def test_shared_labels_are_checked_although_the_graph_mentions_addresses(load):
+    drawing = draw(["Tower", "10.0.0.1"], ["Tower", "10.0.0.2"])
+    load(drawing, "graphml", columns={"ip_address": ""})
+    assert load(drawing, "graphml").nodes.unchanged == 2
+    with pytest.raises(topology.InvalidFileError, match="unclear which stored node"):
+        load(draw(["Tower", "10.0.0.2"]), "graphml", columns={"ip_address": "second_label"})
+
+
+def test_edit_of_drawn_nodes_without_a_label_is_refused(load):
+    load(draw(["A"], [""]), "graphml")
+    assert load(draw(["A"], [""], ["B"]), "graphml").nodes.added == 1
+    with pytest.raises(topology.InvalidFileError, match="an edit renumbers them"):
+        load(draw([""], [""]), "graphml")
+
+
+def test_ports_of_one_console_server_share_its_address(load, mesh_storage):
+    load("host,port\n10.0.0.1,5001\n10.0.0.1,5002\n", strict=False)
+    assert list_addresses(mesh_storage) == {"10.0.0.1": "10.0.0.1", "10.0.0.1 (2)": "10.0.0.1"}
+    with pytest.raises(topology.InvalidFileError, match="unclear which stored node"):
+        load("host,port\n10.0.0.1,5002\n")
+
+
 def test_address_in_a_further_label_is_asked_for(load, mesh_storage):
     drawing = draw(["sw-1", "10.0.0.1", "X100"], ["sw-2", "Access", "10.0.0.2"])
     with pytest.raises(topology.InvalidFileError) as raised:
@@ -111,6 +140,7 @@ def test_address_in_a_further_label_is_asked_for(load, mesh_storage):
         ({"nodes": [{"name": "a", "ip": "10.0.0.1"}], "links": [{"a": {"node": "a"}, "z": {"node": "b"}}]}, "json"),
         ("name,ip_address,loopback\na,10.0.0.1,\nb,,10.0.0.2\n", "csv"),
         ("Hostname,IP,Remark\na,10.0.0.1,\nb,,is at 10.0.0.2\n", "csv"),
+        ("name,ip,fqdn\na,10.0.0.1,\nb,,b.example.com\n", "csv"),
         ("name,oob_ip\na,10.0.0.1\n", "csv"),
     ],
 )
@@ -121,7 +151,9 @@ def test_refusal_advises_nothing_that_discards_a_link_or_an_address(load, conten
     assert "command:" not in str(raised.value)
 
 
-@pytest.mark.parametrize("columns", [("device_name", "hostname"), ("hostname", "device_name"), ("device", "host")])
+@pytest.mark.parametrize(
+    "columns", [("device_name", "hostname"), ("hostname", "device_name"), ("device", "host"), ("Host", "hostname")]
+)
 def test_addresses_under_a_host_header_are_not_names(load, mesh_storage, columns):
     row = ["10.0.0.1" if column.startswith("host") else "rt-1" for column in columns]
     load(f"{','.join(columns)},port\n{','.join(row)},22\n")

@@ -16,6 +16,7 @@ from mesh_storage.topology.columns import ATTRIBUTES, COLUMNS, mentions_address,
 from mesh_storage.topology.formats import json_format
 from mesh_storage.topology.records import (
     ENDS,
+    FURTHER_LABEL,
     Kind,
     Layout,
     Options,
@@ -34,8 +35,6 @@ _MAX_DEPTH = 200
 _FLAGS = {"true": True, "1": True, "false": False, "0": False}
 _STRUCTURE = frozenset({"graph", "node", "edge", "key", "port", "hyperedge"})
 
-_FURTHER_LABEL = "second_label"
-"""The header of a node's further labels that contain addresses. yEd does not declare their meaning."""
 _MESHES = "mesh_storage_meshes"
 NULLS = "null_attributes"
 """GraphML has neither lists nor null values. These attributes hold the meshes as JSON, and the names of null values."""
@@ -61,6 +60,7 @@ class _Element:
     cells: dict[str, Any] = field(default_factory=dict[str, Any])
     labels: list[str] = field(default_factory=list[str])
     """The texts that a drawing shows on the element."""
+    is_drawn: bool = False
     arrows: tuple[bool, bool] | None = None
     """Whether yEd draws an arrow at the source and at the target."""
 
@@ -134,6 +134,7 @@ class _GraphParser:
             raise unreadable(self._source, f"the file nests more than {_MAX_DEPTH} elements")
         if self._data_depth:
             self._data_key = None  # The element contains a drawing instead of a value.
+            parent.is_drawn = True
             if tag == "Arrows":
                 parent.arrows = attributes.get("source", "none") != "none", attributes.get("target", "none") != "none"
             elif tag == "Label":
@@ -202,7 +203,7 @@ class _GraphParser:
         if kind == "nodes":
             further = [label for label in element.labels if label != cells["label"] and mentions_address(label)]
             if further:
-                cells.setdefault(_FURTHER_LABEL, ", ".join(further))
+                cells.setdefault(FURTHER_LABEL, ", ".join(further))
         cells.update(dict.fromkeys(str(cells.pop(NULLS, "")).split()))
         self._value_count += len(cells)
         check_value_count(self._source, "GraphML", self._value_count, self._size)  # Defaults take no space.
@@ -216,7 +217,8 @@ class _GraphParser:
         if node.attributes.get("yfiles.foldertype") in ("group", "folder"):
             self.frame_count += 1
         else:
-            self.rows["nodes"].append(Row(f"node {quoted(node_id)}", self._collect_cells("nodes", node), node_id))
+            cells = self._collect_cells("nodes", node)
+            self.rows["nodes"].append(Row(f"node {quoted(node_id)}", cells, node_id, is_drawn=node.is_drawn))
 
     def _add_edge(self, edge: _Element) -> None:
         source = edge.attributes.get("source")
