@@ -68,8 +68,7 @@ def _check_options(given: Options) -> UnitOptions:
 
 
 def _create_opener(given: Storage | None, options: UnitOptions) -> Callable[..., AsyncGenerator[object]]:
-    # The scope keeps FastAPI from caching the None of `find_storage` as the result of `get_storage`.
-    source = params.Depends(get_storage) if given is None else params.Depends(find_storage, scope="function")
+    source = params.Depends(get_storage if given is None else find_storage)
 
     async def open_unit(connection: HTTPConnection, found: Annotated[Any, source]) -> AsyncGenerator[object]:
         async with provide_unit(connection, choose_storage(connection, given, found), options) as uow:

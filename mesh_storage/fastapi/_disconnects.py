@@ -47,8 +47,9 @@ class DisconnectListener:
             self._read_ahead()
 
     async def _replay(self) -> Message:
-        if not self._unread:
-            return await self._receive()
-        message = await asyncio.shield(self._unread[0])
-        self._unread.popleft()
-        return message
+        while self._unread:
+            reading = self._unread[0]
+            if reading.done():
+                return self._unread.popleft().result()
+            await asyncio.wait([reading])  # If the reader is cancelled, the message stays for the next one.
+        return await self._receive()

@@ -16,6 +16,10 @@ type Storage = MeshStorage | AsyncMeshStorage
 
 LIFESPAN_STORAGES: WeakSet[Storage] = WeakSet()
 """The storages that were passed to `lifespan`."""
+_NO_LIFESPAN = (
+    "this application has no storage, because its lifespan has not run; pass lifespan=lifespan(storage) to FastAPI, "
+    "and use a TestClient in a with block. For a mounted application, set app.state.mesh_storage"
+)
 
 
 def get_pool(storage: Storage) -> Any:
@@ -44,11 +48,8 @@ async def get_storage(connection: HTTPConnection) -> Any:
         ConfigurationError: That lifespan has not run.
     """
     storage = await find_storage(connection)
-    if storage is None:
-        raise ConfigurationError(
-            "this application has no storage, because its lifespan has not run; pass lifespan=lifespan(storage) to "
-            "FastAPI, and use a TestClient in a with block. For a mounted application, set app.state.mesh_storage"
-        )
+    if isinstance(storage, _NoStorage):
+        raise ConfigurationError(_NO_LIFESPAN)
     return storage
 
 
@@ -58,7 +59,9 @@ def choose_storage(connection: HTTPConnection, given: Storage | None, found: Any
     Raises:
         ConfigurationError: The override is no storage, or it is unclear whether it replaces `given`.
     """
-    if given is not None and (found is None or found is given or not _is_of_lifespan(connection, given)):
+    if given is not None and (
+        isinstance(found, _NoStorage) or found is given or not _is_of_lifespan(connection, given)
+    ):
         return given
     if not hasattr(found, "_pool"):
         raise ConfigurationError(
@@ -80,11 +83,18 @@ def _is_of_lifespan(connection: HTTPConnection, storage: Storage) -> bool:
     return storage in LIFESPAN_STORAGES
 
 
+class _NoStorage:
+    """Raises the error of `get_storage` when it is used. FastAPI may pass it on as the cached result of that."""
+
+    def __getattr__(self, name: str) -> Any:
+        raise ConfigurationError(_NO_LIFESPAN)
+
+
 class _FindStorage:
-    """Like `get_storage`, but returns None instead of raising. The two are equal, so one override replaces both."""
+    """Like `get_storage`, but does not raise. The two are equal, so they share an override and its cached result."""
 
     async def __call__(self, connection: HTTPConnection) -> Any:
-        return getattr(connection.app.state, "mesh_storage", None)
+        return getattr(connection.app.state, "mesh_storage", None) or _NoStorage()
 
     def __eq__(self, other: object) -> bool:
         return other is self or other is get_storage

@@ -51,7 +51,7 @@ class VersionedFile(Columns, Base):
 
 class Folder(Columns, Base):
     __tablename__ = "folders"
-    parent_id: Mapped[int | None] = mapped_column(sa.ForeignKey("folders.id"))
+    parent_id: Mapped[int | None] = mapped_column("parent id", sa.ForeignKey("folders.id"))
     state: Mapped[str] = mapped_column(server_default="new")
 
 

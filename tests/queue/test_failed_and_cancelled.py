@@ -148,6 +148,16 @@ def test_history_lists_an_expired_delivery_as_it_will_be_stored(storage, raw):
         assert page.items + storage.messages.history("gw", after=page.next).items == listed
 
 
+def test_history_omits_an_expired_delivery_that_is_being_acknowledged(storage, raw):
+    message_id = send(storage)
+    storage.messages.claim("gw")
+    raw.execute("UPDATE mesh_deliveries SET available_at = now(), expires_at = now()")
+    with raw.transaction():
+        raw.execute("SELECT FROM mesh_deliveries FOR UPDATE")
+        assert storage.messages.history("gw").items == []
+    assert [result.message_id for result in storage.messages.history("gw").items] == [message_id]
+
+
 @pytest.mark.parametrize(("own_pending", "others_expired"), [(60, 0), (0, 60), (120, 120)])
 def test_history_finds_expired_deliveries_among_many_others(storage, raw, own_pending, others_expired):
     def send_many(receiver, number):

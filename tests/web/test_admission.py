@@ -11,7 +11,7 @@ from anyio import to_thread
 from fastapi import Depends, FastAPI, HTTPException, Request
 from sqlalchemy import text
 
-from mesh_storage import MeshStorage, Node, NodeRepository, Settings, StorageTimeoutError, UnitOfWork
+from mesh_storage import MeshStorage, Node, NodeRepository, Settings, StorageTimeoutError, UnavailableError, UnitOfWork
 from mesh_storage.aio import AsyncNodeRepository
 from mesh_storage.fastapi import unit_of_work
 from tests.web.conftest import call, request_all, serve
@@ -114,6 +114,53 @@ def test_request_with_further_units_of_work_finishes_a_direct_call(open_lazily, 
             await call(storage.nodes.count)
 
     assert count_statuses(request_all(app, storage, *["/"] * 4)) == {200: 4}
+
+
+def test_direct_call_that_waits_for_a_requests_row_does_not_block_that_request(open_lazily):
+    storage = open_lazily(pool_size=3)
+    app = FastAPI()
+    all_are_connected = asyncio.Barrier(3)
+
+    @app.post("/owner")
+    async def lock_row(uow: Unit):
+        await call(uow.state.put, "key", b"")
+        await all_are_connected.wait()
+        await asyncio.sleep(0.2)  # The other request's call takes the reserve meanwhile.
+        await call(storage.nodes.count)
+
+    @app.post("/waiter")
+    async def wait_for_row(uow: Unit):
+        await call(uow.nodes.count)
+        await all_are_connected.wait()
+        await call(storage.state.put_many, {"key": b""})
+
+    async def main():
+        async with serve(app, storage) as client, AsyncExitStack() as stack:
+            background = await enter(stack, storage.begin())
+            await call(background.nodes.count)
+            _, *responses = await asyncio.gather(
+                all_are_connected.wait(), client.post("/owner"), client.post("/waiter")
+            )
+            return responses
+
+    assert count_statuses(asyncio.run(main())) == {200: 2}
+
+
+def test_only_requests_open_connections_outside_the_pool(open_lazily):
+    storage = open_lazily(pool_size=1, pool_timeout=0.3)
+    app = FastAPI()
+    holding, release = add_holding_route(app)
+
+    async def main():
+        async with serve(app, storage) as client:
+            request = asyncio.create_task(client.post("/hold"))
+            await holding.wait()
+            with pytest.raises(UnavailableError, match="pool_timeout"):
+                await call(storage.nodes.count)
+            release.set()
+            await request
+
+    asyncio.run(main())
 
 
 def test_requests_that_have_not_used_their_units_block_no_other(open_lazily):

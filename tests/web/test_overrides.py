@@ -97,3 +97,13 @@ def test_unclear_or_invalid_override_raises(mesh_storage, substitute):
         TestClient(app).post("/named")
     with pytest.raises(ConfigurationError, match="not StorageView"):
         TestClient(app).post("/unnamed")
+
+
+def test_override_runs_once_for_each_request(open_lazily, substitute):
+    storage = open_lazily()
+    calls = []
+    app = create_app(storage, unit_of_work(storage))
+    app.post("/all", dependencies=[unit_of_work(storage), unit_of_work(), Depends(get_storage)])(lambda: None)
+    app.dependency_overrides[get_storage] = lambda: calls.append(None) or substitute
+    TestClient(app).post("/all")
+    assert len(calls) == 1

@@ -56,6 +56,8 @@ class TransactionOptions(NamedTuple):
     """Whether `isolation` is the server's default, and not the caller's choice."""
     request: WebRequest | None = None
     """The web request whose dependency has opened the unit of work."""
+    is_batch: bool = False
+    """Whether the transaction serves the direct calls of several callers, whose contexts it does not have."""
 
     def check(self) -> None:
         if not isinstance(self.read_only, bool):

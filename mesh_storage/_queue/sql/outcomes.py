@@ -267,7 +267,7 @@ PENDING = StatementVariants(
 
 def _select_own(receiver: str) -> str:
     return " UNION ALL ".join(
-        f"(SELECT * FROM mesh_deliveries WHERE {is_listed(state, receiver)} ORDER BY receiver, seq LIMIT :limit)"
+        f"(SELECT *, xmax FROM mesh_deliveries WHERE {is_listed(state, receiver)} ORDER BY receiver, seq LIMIT :limit)"
         for state in ("'queued'", "'leased'", "'waiting'")
     )
 
@@ -281,12 +281,14 @@ def _build_history(searched: str, horizon: str, to_node: str | None = None) -> S
     """
     # As in `results`, the message must be visible, and must not be a later one with the same id.
     is_current = find_message("(o.settled_at < m.created_at) IS NOT TRUE", "o.message_id", to_node)
+    # An `ack` that began in time may commit after the expiry.
+    is_final = f"{HAS_EXPIRED} AND (state <> 'leased' OR NOT {_is_locked('d')})"
     is_next = f"(settled_at, {MESSAGE_OF_RESULTS}) < (:settled_at, :message_id)"
     newest_first = f"ORDER BY settled_at DESC, {MESSAGE_OF_RESULTS} DESC"
     return statement(
         f"""
         WITH searched AS MATERIALIZED (
-            SELECT message_id, expires_at AS settled_at, receiver = :receiver AND {HAS_EXPIRED} AS is_wanted
+            SELECT message_id, expires_at AS settled_at, receiver = :receiver AND {is_final} AS is_wanted
             FROM ({searched}) AS d
         )
         SELECT CAST(:receiver AS text), state, result, NULL, settled_at, message_id FROM (
@@ -311,7 +313,7 @@ HISTORY_BY_RECEIVER = StatementVariants(
 """Lists a receiver's results, searching its open deliveries for the expired ones."""
 HISTORY_BY_EXPIRY = _build_history(
     f"""
-    SELECT * FROM mesh_deliveries WHERE {HAS_EXPIRED} AND expires_at <= :settled_at
+    SELECT *, xmax FROM mesh_deliveries WHERE {HAS_EXPIRED} AND expires_at <= :settled_at
     ORDER BY expires_at DESC LIMIT :limit
     """,
     "min(settled_at)",

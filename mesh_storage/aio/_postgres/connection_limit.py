@@ -9,7 +9,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from functools import partial
+from typing import NamedTuple
 
 from mesh_storage._postgres.error_translation import TOO_MANY_CONNECTIONS
 from mesh_storage._util.clock import now
@@ -21,6 +21,7 @@ _INTERVAL_S = 0.25
 _INTERVALS = 240
 """The number of intervals after a refusal during which the pool keeps no spare connections."""
 _RESERVED_UNITS = 2
+_STUCK_S = 0.5
 _STALL_S = 0.05
 """Seconds without a released slot after which a waiting caller asks whether it has an alternative."""
 
@@ -130,18 +131,25 @@ class AsyncFairSemaphore:
         return True
 
 
+class _Loan(NamedTuple):
+    request: object
+    """The request that needs the connection, or None for a batch, which may contain the calls of any request."""
+    is_unit: bool
+    began_at: float
+
+
 class AsyncReserve:
     """The connections that may be opened outside the pool, so that the web requests which hold the others can finish.
 
     Requests leave one connection of the pool free, but a background task or a request's second unit of work may take
-    it. The requests would then wait for each other until `pool_timeout`. The reserve serves one direct call at a time,
-    and also the further units of work of one request.
+    it. The requests would then wait for each other until `pool_timeout`. The reserve serves the further units of work
+    of one request at a time, and one direct call at a time.
     """
 
     def __init__(self) -> None:
         self._requests = set[object]()
-        self._loans: dict[object, object] = {}
-        """The request of each ticket or open connection, or None for a direct call."""
+        self._loans: dict[object, _Loan] = {}
+        """The loan of each ticket or open connection."""
         self._lock = threading.RLock()
 
     def add_request(self, request: object) -> None:
@@ -151,11 +159,20 @@ class AsyncReserve:
     def remove_request(self, request: object) -> None:
         self._requests.discard(request)
 
-    def offer(self, ticket: object, request: object, *, is_direct_call: bool) -> Callable[[], bool] | None:
-        """Return a function that tries to take a connection from the reserve, or None if the caller may not."""
-        if is_direct_call:
-            return partial(self._take, ticket, None, 1) if self._requests else None
-        return None if request is None else partial(self._take, ticket, request, _RESERVED_UNITS)
+    def take(self, ticket: object, request: object, *, is_unit: bool) -> bool:
+        """Return whether a request, or a batch if that is None, may open a connection now."""
+        if not self._requests or (request is not None and request not in self._requests):
+            return False
+        with self._lock:
+            loans = [loan for loan in self._loans.copy().values() if loan.is_unit == is_unit]
+            own = [loan for loan in loans if loan.request is request]
+            if is_unit:
+                is_free = len(own) == len(loans) and len(own) < _RESERVED_UNITS
+            else:  # A call that does not end may be waiting for a row that another waiting request has locked.
+                is_free = not own and all(now() - loan.began_at > _STUCK_S for loan in loans)
+            if is_free:
+                self._loans[ticket] = _Loan(request, is_unit, now())
+            return is_free
 
     def is_held_by(self, ticket: object) -> bool:
         return ticket in self._loans
@@ -168,16 +185,6 @@ class AsyncReserve:
 
     def give_back(self, holder: object) -> None:
         self._loans.pop(holder, None)
-
-    def _take(self, ticket: object, request: object, limit: int) -> bool:
-        if request is not None and request not in self._requests:  # It may get its first connection while it waits.
-            return False
-        with self._lock:
-            rivals = [other for other in self._loans.copy().values() if (other is None) == (request is None)]
-            if len(rivals) >= limit or any(other is not request for other in rivals):
-                return False
-            self._loans[ticket] = request
-            return True
 
 
 class AsyncConnectionLimit:

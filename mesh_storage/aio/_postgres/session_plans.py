@@ -64,7 +64,8 @@ class AsyncPlanningContext(CopyingContext):
     def _limit_page_size(self) -> None:
         compiled: Any = self.compiled
         rows: Any = self.parameters
-        columns = {name: [row.get(name) for row in rows] for name in rows[0]}
+        keys = {escaped: key for key, escaped in compiled.escaped_bind_names.items()}  # A name may contain a space.
+        columns = {keys.get(name, name): [row.get(name) for row in rows] for name in rows[0]}
         configured = self.execution_options.get(_PAGE_SIZE, self.dialect.insertmanyvalues_page_size)
         size = limit_page_size(columns.values(), configured)
         if size < configured and not refers_ahead(compiled.statement.table, columns):
