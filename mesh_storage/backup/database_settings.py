@@ -30,7 +30,15 @@ _MONITORING = re.compile(
     r"auto_explain|pgaudit|pg_stat_\w+|pg_qualstats|pg_wait_sampling|pg_hint_plan|pg_store_plans|plpgsql(_check)?"
 )
 """The modules that only observe statements or change their plans."""
-_SECRET = re.compile(r"\..*(secret|pass|pwd|key|token|credential|salt|pepper|conn|dsn|ur[il])")
+_SECRET_NAME = re.compile(
+    r"secret|pass|pwd|key|token|jwt|auth|bearer|cookie|cred|salt|pepper|seed|hmac|sign|crypt|cert|private|licen[cs]e"
+    r"|conn|dsn|ur[il]|webhook"
+)
+_SECRET_VALUE = re.compile(
+    r"://[^/\s]*:\S*@|(password|pwd|secret|token|key)\W?\s*[=:]|^(bearer|basic) |[a-z]{24}|(?=[\w+/-]*\d)[\w+/-]{20}",
+    re.IGNORECASE,
+)
+"""Matches a URL or a connection string with a password, an authorization header and a long random token."""
 _BLOCKS_MIGRATIONS = ("role", "session_authorization", "default_transaction_read_only")
 _IN_BACKUP = "`pg_restore --create --schema-only --file=- BACKUP/dump` prints"
 _THIS_DATABASE = "FROM pg_database WHERE datname = current_database()"
@@ -208,7 +216,7 @@ class DatabaseSettings:
     def _report(self, setting: Setting, reason: str) -> None:
         description = f"the setting {setting.description} was left out ({reason})"
         statement = setting.statement
-        if _SECRET.search(setting.name):  # The output of a command often ends up in the log of a job.
+        if _is_secret(setting):  # The output of a command often ends up in the log of a job.
             description += f", and {_IN_BACKUP} its secret value"
             statement = statement.removesuffix(setting.assignment) + setting.assignment.partition(b" TO ")[0]
             statement += b" TO <value>;"
@@ -223,6 +231,12 @@ def _is_custom(name: str) -> bool:
     """Return whether a setting belongs to the application, or to an extension that may affect results."""
     module, dot, _ = name.partition(".")
     return bool(dot) and not _MONITORING.fullmatch(module)
+
+
+def _is_secret(setting: Setting) -> bool:
+    if "." not in setting.name:  # None of PostgreSQL's own settings for a database holds a secret.
+        return False
+    return bool(_SECRET_NAME.search(setting.name)) or any(_SECRET_VALUE.search(text) for text in setting.values)
 
 
 def _affects_values(name: str) -> bool:

@@ -168,3 +168,22 @@ def test_recovery_creates_the_schema_of_the_url(create, tmp_path):
     assert query(target, "SELECT to_regnamespace('mesh')") == [(None,)]
     backup.restore(f"{target}&options=-csearch_path%3Dmesh", tmp_path / "backup")
     assert query(target, "TABLE mesh.nodes") == []
+
+
+def test_report_omits_the_values_that_may_be_secret(create, tmp_path):
+    url = create()
+    store_unchecked(
+        url,
+        *(f"{name}=sesame" for name in ("secrets.stripe", "app.jwt", "app.auth_header", "private.note")),
+        "app.broker=amqp://app:sesame@broker/",
+        "app.replica=host=replica password=sesame",
+        "app.stripe=sk_live_sesame4eC39HqLyjWDar",
+        "app.tenant=red",
+        "app.zone=America/Argentina/Buenos_Aires",
+    )
+    backup.backup(url, tmp_path / "backup")
+    alter_database(url, "ALTER DATABASE {} RESET ALL")
+    report = describe_differences(backup.restore(url, tmp_path / "backup", overwrite=True))
+    assert "sesame" not in report
+    assert report.count("TO <value>;") == 7
+    assert """SET "app.tenant" TO 'red';""" in report
