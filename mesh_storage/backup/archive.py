@@ -18,6 +18,7 @@ from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.database_settings import DatabaseSettings
 from mesh_storage.backup.differences import Differences
 from mesh_storage.backup.dump_script import Entry, LargeObjectData, TableData
+from mesh_storage.backup.event_triggers import EventTriggers
 from mesh_storage.backup.kept_objects import KeptObjects
 from mesh_storage.backup.materialized_views import MaterializedViews
 from mesh_storage.backup.overwriting import UNCHANGED
@@ -159,12 +160,15 @@ class ArchiveLoader:
         settings: DatabaseSettings,
         differences: Differences,
         report: Report,
+        *,
+        triggers: EventTriggers,
     ) -> None:
         self._connection = connection
         self._selection = selection
         self._settings = settings
         self._differences = differences
         self._report = report
+        self._triggers = triggers
         self._loaded_rows = 0
         self._loaded_blocks = 0
         self._pending: list[Entry] = []
@@ -403,7 +407,7 @@ class ArchiveLoader:
         # `_EXISTING` has only the usual kinds of objects.
         with suppress(*_DUPLICATE_ERRORS), self._explain_errors(entry):
             try:
-                self._execute_with_roles(sql)
+                self._execute_with_roles(entry, sql)
             except (psycopg.errors.InsufficientPrivilege, psycopg.errors.UndefinedObject) as error:
                 if not self._may_omit(entry, error):
                     raise
@@ -439,12 +443,11 @@ class ArchiveLoader:
         unusable_settings = () if self._selection.is_trial else self._settings.unusable
         self._views.refresh(view, unusable_settings)
 
-    def _execute_with_roles(self, sql: bytes) -> None:
+    def _execute_with_roles(self, entry: Entry, sql: bytes) -> None:
         """Execute an entry. A verification creates the roles that a policy or a user mapping names."""
         while True:
             try:
-                with self._connection.transaction():
-                    self._connection.execute(sql)
+                self._triggers.create(sql, entry.description)
             except psycopg.errors.UndefinedObject as error:
                 missing = _MISSING_ROLE.fullmatch(error.diag.message_primary or "")
                 if missing is None or not self._selection.is_trial:
@@ -529,6 +532,10 @@ class ArchiveLoader:
         target = value(self._connection, "SELECT format('%%I.%%I', %s::text, %s::text)", *(name or data.name))
 
         merges = data.name in selection.merged and data.name in self._types
+        may_have_log_rows = is_counted and not merges and self._triggers.may_have_fired
+        if may_have_log_rows and value(self._connection, f"SELECT EXISTS (SELECT FROM ONLY {target})"):
+            # An event trigger has logged the creation of an object, perhaps under a key that a row of the backup has.
+            execute(self._connection, f"TRUNCATE ONLY {target}")
 
         def count_block(row_count: int) -> None:
             self._loaded_rows += row_count if is_counted else 0

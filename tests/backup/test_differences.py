@@ -202,3 +202,28 @@ def test_stored_manifest_never_has_differences(backup_copy):
     (backup_copy / "manifest.json").write_text(json.dumps(fields | {"differences": [{"description": "forged"}]}))
     with pytest.raises(InvalidInputError, match="was altered"):
         Manifest.read(backup_copy)
+
+
+def test_event_triggers_fire_for_the_objects_that_an_overwrite_creates(create, tmp_path):
+    url = create()
+    query(url, INVOICES, AUDIT)
+    backup.backup(url, tmp_path / "backup")
+    query(
+        url,
+        "DROP TABLE invoices",
+        """
+        CREATE FUNCTION secure() RETURNS event_trigger LANGUAGE plpgsql AS $$BEGIN EXECUTE (
+            SELECT format('ALTER TABLE %s ENABLE ROW LEVEL SECURITY', object_identity)
+            FROM pg_event_trigger_ddl_commands()
+        ); END$$;
+        CREATE EVENT TRIGGER secure ON ddl_command_end WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION secure();
+        CREATE FUNCTION refuse() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no changes''; END';
+        CREATE EVENT TRIGGER refuse ON ddl_command_start EXECUTE FUNCTION refuse();
+        """,
+    )
+    report = describe_differences(backup.restore(url, tmp_path / "backup", overwrite_all=True))
+    assert query(url, "SELECT relname::text FROM pg_class WHERE relrowsecurity") == [("invoices",)]
+    assert query(url, "TABLE ddl_log") == []
+    assert "audit was active only while the restore created the missing objects" in report
+    assert "refuse fails for the backup's table invoices, which was created without it" in report
+    assert query(url, "SELECT DISTINCT evtenabled::text FROM pg_event_trigger") == [("O",)]
