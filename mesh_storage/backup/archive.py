@@ -20,7 +20,7 @@ from mesh_storage.backup.differences import Differences
 from mesh_storage.backup.dump_script import Entry, LargeObjectData, TableData
 from mesh_storage.backup.event_triggers import EventTriggers
 from mesh_storage.backup.kept_objects import KeptObjects
-from mesh_storage.backup.materialized_views import MaterializedViews
+from mesh_storage.backup.materialized_views import REFRESH, MaterializedViews
 from mesh_storage.backup.overwriting import UNCHANGED
 from mesh_storage.errors import ConfigurationError, ConflictError
 from mesh_storage.models import table_names
@@ -30,9 +30,8 @@ from mesh_storage.schema.triggers import library_tables as library_triggers
 
 _BLOCKS_PER_REPORT = 16
 _INDEXES = ("INDEX", "CONSTRAINT", "FK CONSTRAINT")
-_REFRESH = "MATERIALIZED VIEW DATA"
 _PRIVILEGES = ("ACL", "DEFAULT ACL")
-_AFTER_OWNERS = (*_PRIVILEGES, "EVENT TRIGGER", _REFRESH)
+_AFTER_OWNERS = (*_PRIVILEGES, "EVENT TRIGGER", REFRESH)
 _AFTER_MIGRATIONS = ("POLICY", "ROW SECURITY", "PUBLICATION", "PUBLICATION TABLE", "SUBSCRIPTION", *_AFTER_OWNERS)
 """The first entry of these kinds ends the schema's part. A policy or a publication could block the library's writes."""
 _PARTS = ("COMMENT", "SECURITY LABEL", "DEFAULT", "SEQUENCE OWNED BY", "INDEX ATTACH")
@@ -238,8 +237,8 @@ class ArchiveLoader:
         event_triggers = [entry for entry in self._pending if _is_of_event_trigger(entry)]
         self._pending = [entry for entry in self._pending if not _is_of_event_trigger(entry)]
         self._run_until(())
-        for view in self._views.list_outdated():
-            self._refresh(view)
+        # The locales of a temporary server say nothing about the backup.
+        self._views.refresh(() if self._selection.is_trial else self._settings.unusable)
         self._assign_owners()
         self._pending = event_triggers
         self._run_until(())
@@ -345,9 +344,9 @@ class ArchiveLoader:
         self._access.note_entry(entry)
         self._views.note_entry(entry)
         self._kept.compare(entry)
-        if entry.kind == _REFRESH:
-            self._refresh((entry.namespace, entry.name))
-        elif self._is_due(entry):
+        if entry.kind == REFRESH:  # `finish` refreshes all views together.
+            return
+        if self._is_due(entry):
             self._create(entry)
         elif entry.kind == "TABLE" and entry.name != table_names.VERSION_TABLE:
             self._compare_table(entry)
@@ -437,11 +436,6 @@ class ArchiveLoader:
     def _note_limit_of_server(self, description: str) -> None:
         if not self._selection.is_trial:
             self._differences.add(description)
-
-    def _refresh(self, view: Name) -> None:
-        # The locales of a temporary server say nothing about the backup.
-        unusable_settings = () if self._selection.is_trial else self._settings.unusable
-        self._views.refresh(view, unusable_settings)
 
     def _execute_with_roles(self, entry: Entry, sql: bytes) -> None:
         """Execute an entry. A verification creates the roles that a policy or a user mapping names."""

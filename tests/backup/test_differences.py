@@ -7,7 +7,7 @@ from secrets import token_hex
 import psycopg
 import pytest
 
-from mesh_storage import ConfigurationError, InvalidInputError, Manifest, UnavailableError, backup
+from mesh_storage import ConfigurationError, InvalidInputError, Manifest, UnavailableError, backup, schema
 from mesh_storage.testing import Databases
 from tests.backup.helpers import change_url, describe_differences, downgrade, log_in, query, server_of, system_server
 from tools.test_matrix import find
@@ -227,3 +227,41 @@ def test_event_triggers_fire_for_the_objects_that_an_overwrite_creates(create, t
     assert "audit was active only while the restore created the missing objects" in report
     assert "refuse fails for the backup's table invoices, which was created without it" in report
     assert query(url, "SELECT DISTINCT evtenabled::text FROM pg_event_trigger") == [("O",)]
+
+
+def test_overwrite_follows_the_bodies_of_functions_to_views_and_settings(create, tmp_path):
+    url = create()
+    query(
+        url,
+        INVOICES,
+        """
+        CREATE MATERIALIZED VIEW totals AS SELECT sum(amount) FROM invoices;
+        CREATE FUNCTION total() RETURNS bigint LANGUAGE sql AS 'TABLE public.totals';
+        CREATE MATERIALIZED VIEW early AS SELECT total();
+        CREATE FUNCTION tenant() RETURNS text LANGUAGE sql AS $$SELECT current_setting('app.tenant', true)$$;
+        CREATE VIEW "Own" AS SELECT tenant();
+        CREATE FUNCTION read_own() RETURNS text LANGUAGE sql AS 'TABLE public."Own"';
+        CREATE FUNCTION is_own(name text) RETURNS bool LANGUAGE sql AS 'SELECT name = public.READ_OWN ()';
+        CREATE MATERIALIZED VIEW of_job AS SELECT * FROM invoices WHERE is_own(tenant);
+        CREATE FUNCTION first_tenant() RETURNS text LANGUAGE sql AS 'SELECT min(tenant) FROM public.invoices';
+        CREATE MATERIALIZED VIEW of_column AS SELECT first_tenant();
+        """,
+    )
+    backup.backup(url, tmp_path / "backup")
+    query(url, "DELETE FROM invoices; REFRESH MATERIALIZED VIEW totals")
+    (difference,) = backup.restore(url, tmp_path / "backup", overwrite_all=True).differences
+    assert "of_job is not populated (it reads app.tenant" in difference.description
+    assert query(url, POPULATED) == [("early",), ("of_column",), ("totals",)]
+    assert query(url, "TABLE early") == [(3,)]
+
+
+def test_overwrite_names_the_materialized_view_of_another_owner(create, hosted, owner, tmp_path):
+    schema.upgrade(hosted)
+    superuser = change_url(create(with_schema=False), dbname=psycopg.conninfo.conninfo_to_dict(hosted)["dbname"])
+    query(superuser, f"CREATE MATERIALIZED VIEW theirs AS SELECT 1 AS id; GRANT SELECT ON theirs TO {owner}")
+    query(hosted, "CREATE MATERIALIZED VIEW on_top AS TABLE theirs")
+    backup.backup(hosted, tmp_path / "backup")
+    report = describe_differences(backup.restore(hosted, tmp_path / "backup", overwrite_all=True))
+    assert "public.theirs keeps its old rows" in report
+    assert "public.on_top is not populated (it reads public.theirs" in report
+    assert query(hosted, POPULATED) == [("theirs",)]
