@@ -265,3 +265,29 @@ def test_overwrite_names_the_materialized_view_of_another_owner(create, hosted, 
     assert "public.theirs keeps its old rows" in report
     assert "public.on_top is not populated (it reads public.theirs" in report
     assert query(hosted, POPULATED) == [("theirs",)]
+
+
+def test_overwrite_names_the_functions_and_views_whose_options_have_changed(create, tmp_path):
+    url = create()
+    changes = {
+        "definer": "FUNCTION definer SECURITY DEFINER",
+        "configured": "FUNCTION configured SET search_path = c, b, a",
+        "invoker": "VIEW invoker RESET (security_invoker)",
+        "checked": "VIEW checked RESET (check_option)",
+    }
+    query(url, INVOICES)
+    for name in ("definer", "configured", "same_function"):
+        query(
+            url,
+            f"""
+            CREATE FUNCTION {name}(since date = '2027-01-04') RETURNS TABLE (id int) STABLE STRICT PARALLEL SAFE COST 5
+            ROWS 2 SET search_path = b, c, a SET app.note = 'a\\b' BEGIN ATOMIC SELECT 1; END
+            """,
+        )
+    for name in ("invoker", "checked", "same_view"):
+        query(url, f"CREATE VIEW {name} WITH (security_invoker, security_barrier) AS TABLE invoices WITH CHECK OPTION")
+    backup.backup(url, tmp_path / "backup")
+    query(url, *(f"ALTER {change}" for change in changes.values()))
+    restored = backup.restore(url, tmp_path / "backup", overwrite_all=True)
+    assert [name for name in changes if f"public.{name}" not in describe_differences(restored)] == []
+    assert len(restored.differences) == len(changes)
