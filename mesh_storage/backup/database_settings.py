@@ -79,6 +79,7 @@ class DatabaseSettings:
         self._is_empty = is_empty
         self._is_trial = is_trial
         self._may_skip = may_skip
+        self._restorer: str = value(connection, "SELECT session_user::text")
         self._assignments: dict[str, bytes] = {}
         """The statements that give this session the settings on which values depend."""
         self.unusable: list[str] = []
@@ -104,8 +105,9 @@ class DatabaseSettings:
         refused: dict[str, str] = {}
         for setting in dump_script.read_settings(entry):
             own_value = own.get((setting.role, setting.name))
-            if not setting.role:
-                self._note_assignment(setting, own_value)
+            if self._applies_to_session(setting):
+                # The role's value takes precedence. pg_dump writes it after that of the database.
+                self._note_assignment(setting, own.get((self._restorer, setting.name), own_value))
             if self._is_trial:
                 continue
             if own_value is not None:
@@ -147,6 +149,9 @@ class DatabaseSettings:
                 raise
             message = f"this server rejects the backup's value of {', '.join(self.unusable)}, which may be why {error}"
             raise ConfigurationError(message, sqlstate=error.sqlstate) from error
+
+    def _applies_to_session(self, setting: Setting) -> bool:
+        return setting.role in ("", self._restorer)
 
     def _note_assignment(self, setting: Setting, own_value: str | None) -> None:
         if not _affects_values(setting.name):
@@ -208,7 +213,7 @@ class DatabaseSettings:
             return not all(_MONITORING.fullmatch(library.rpartition("/")[2]) for library in setting.values if library)
         if setting.name in _PROTECTIVE or _is_custom(setting.name):
             return True
-        return not setting.role and _affects_values(setting.name)
+        return self._applies_to_session(setting) and _affects_values(setting.name)
 
     def _has_role(self, role: str) -> bool:
         return value(self._connection, "SELECT to_regrole(%s)", quoted(role)) is not None

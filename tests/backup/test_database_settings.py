@@ -187,3 +187,17 @@ def test_report_omits_the_values_that_may_be_secret(create, tmp_path):
     assert "sesame" not in report
     assert report.count("TO <value>;") == 7
     assert """SET "app.tenant" TO 'red';""" in report
+
+
+def test_recovery_computes_values_with_the_settings_of_its_own_role(create, hosted, owner, role, tmp_path):
+    source = create()
+    alter_database(source, "ALTER DATABASE {} SET timezone = 'Etc/GMT+5'")
+    alter_database(source, f"ALTER ROLE {owner} IN DATABASE {{}} SET timezone = 'Etc/GMT-9'")
+    alter_database(source, f'ALTER ROLE "{role}" IN DATABASE {{}} SET timezone = UTC')
+    query(source, "CREATE MATERIALIZED VIEW hours AS SELECT extract(hour FROM timestamptz '2027-01-04 20:00+00')")
+    backup.backup(source, tmp_path / "backup")
+    backup.restore(hosted, tmp_path / "backup")
+    assert query(hosted, "TABLE hours") == [(5,)]
+    alter_database(hosted, f"ALTER ROLE {owner} IN DATABASE {{}} SET timezone = 'Etc/GMT-1'")
+    backup.restore(hosted, tmp_path / "backup", overwrite_all=True)
+    assert query(hosted, "TABLE hours") == [(21,)]
