@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 
 import psycopg
 
-from mesh_storage.backup import dump_script
+from mesh_storage.backup import catalog, dump_script
 from mesh_storage.backup.differences import Differences
 from mesh_storage.backup.dump_script import Entry
 from mesh_storage.backup.overwriting import UNCHANGED
@@ -21,6 +21,7 @@ from mesh_storage.schema.table_lookup import PREFIX
 
 _INVOKER = re.compile(rb"(?m)^CREATE VIEW .* WITH \(.*security_invoker='?(on|true|1)\b")
 _DEFAULTS_OF_ROLE = re.compile(rb'^(ALTER DEFAULT PRIVILEGES) FOR ROLE (?:"(?:[^"]|"")*"|\w+)')
+_POOLER_ROLE = "pgbouncer"
 _NOT_GRANTED_OR_REVOKED = ("01006", "01007")
 """The server only warns a role that does not own the object."""
 _REFUSALS = (psycopg.ProgrammingError, psycopg.errors.InvalidGrantOperation, psycopg.errors.InvalidParameterValue)
@@ -126,14 +127,30 @@ class AccessRules:
                 if (error := self._change_owner(entry, statement)) is None:
                     continue
                 if self._needs_owner(entry):
+                    if self._omit_pooler_function(entry, statement):
+                        continue
                     raise ConfigurationError(
                         f"{entry.description} must keep its owner {entry.owner}, or it could expose rows: PostgreSQL "
                         f"reports {error.diag.message_primary!r}; {UNCHANGED}. Create that role, and restore as a "
-                        "member of it or as a superuser",
+                        "member of it or as a superuser, or let an administrator create that object first",
                         sqlstate=error.sqlstate,
                     ) from error
                 self._replaced_owners.add(entry.owner)
                 self._differences.add(f"{replacement}, because the role is missing, or this one cannot act for it")
+
+    def _omit_pooler_function(self, entry: Entry, owner_statement: bytes) -> bool:
+        """Drop a function with which PgBouncer authenticates clients, unless another object depends on it."""
+        if (entry.kind, entry.owner) != ("FUNCTION", _POOLER_ROLE):
+            return False
+        function = owner_statement.removeprefix(b"ALTER ").rpartition(b" OWNER TO ")[0]
+        if catalog.attempt(self._connection, b"DROP " + function) is not None:
+            return False
+        self._differences.add(
+            f"{entry.description} was left out (it must belong to {entry.owner}, for which this role cannot act)",
+            self._decode(dump_script.remove_comments(entry.sql)),
+            may_be_secret=True,
+        )
+        return True
 
     def _change_owner(self, entry: Entry, statement: bytes) -> psycopg.Error | None:
         """Hand an object to its owner, who needs CREATE on its schema for that, unless a superuser does it."""

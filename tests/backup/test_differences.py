@@ -291,3 +291,26 @@ def test_overwrite_names_the_functions_and_views_whose_options_have_changed(crea
     restored = backup.restore(url, tmp_path / "backup", overwrite_all=True)
     assert [name for name in changes if f"public.{name}" not in describe_differences(restored)] == []
     assert len(restored.differences) == len(changes)
+
+
+def test_ordinary_owner_recovers_without_the_function_of_a_pooler(create, hosted, tmp_path):
+    source = create()
+    if query(source, "SELECT FROM pg_roles WHERE rolname = 'supabase_admin'"):
+        pytest.skip("this server imitates Supabase, which manages that schema")
+    with suppress(psycopg.errors.DuplicateObject):
+        query(source, "CREATE ROLE pgbouncer")
+    query(
+        source,
+        "CREATE SCHEMA pgbouncer AUTHORIZATION pgbouncer; SET ROLE pgbouncer",
+        "CREATE FUNCTION pgbouncer.get_auth(name text) RETURNS text SECURITY DEFINER RETURN name",
+        "REVOKE ALL ON FUNCTION pgbouncer.get_auth FROM PUBLIC",
+    )
+    backup.backup(source, tmp_path / "backup")
+    query(source, "CREATE VIEW logins AS SELECT pgbouncer.get_auth('service')")
+    backup.backup(source, tmp_path / "with_view")
+    with pytest.raises(ConfigurationError, match=r"get_auth.* create that object first"):
+        backup.restore(hosted, tmp_path / "with_view")
+    report = describe_differences(backup.restore(hosted, tmp_path / "backup"))
+    assert "function get_auth(text) was left out" in report
+    assert "REVOKE ALL ON FUNCTION pgbouncer.get_auth" in report
+    assert query(hosted, "SELECT to_regproc('pgbouncer.get_auth')") == [(None,)]
