@@ -60,10 +60,12 @@ _LOCALE = {
     "ICU_LOCALE": ("datlocale",),
     "BUILTIN_LOCALE": ("datlocale",),
 }
-# PostgreSQL 17 has renamed `daticulocale`.
+_EXACT_OPTIONS = {"ICU_RULES": "daticurules", "TABLESPACE": "tablespace"}
+# PostgreSQL 16 has added `daticurules`, and 17 has renamed `daticulocale`.
 _DESCRIBE_DATABASE = f"""
     SELECT jsonb_build_object('datlocale', to_jsonb(pg_database) -> 'daticulocale') || to_jsonb(pg_database)
         || jsonb_build_object('encoding', pg_encoding_to_char(encoding), 'owner', pg_get_userbyid(datdba))
+        || jsonb_build_object('tablespace', (SELECT spcname FROM pg_tablespace WHERE oid = dattablespace))
     {_THIS_DATABASE}
 """
 
@@ -92,8 +94,13 @@ class DatabaseSettings:
         if not self._is_empty or self._is_trial:
             return
         current = value(self._connection, _DESCRIBE_DATABASE)
-        for option, wanted in entry.find(dump_script.DATABASE_OPTION):
-            if any(_normalize_locale(current[name]) != _normalize_locale(wanted) for name in _LOCALE.get(option, ())):
+        for option, wanted in dump_script.read_database_options(entry).items():
+            if option in _EXACT_OPTIONS:
+                differs = (current.get(_EXACT_OPTIONS[option]) or "") != wanted
+            else:
+                locales = {_normalize_locale(current[name]) for name in _LOCALE.get(option, ())}
+                differs = bool(locales - {_normalize_locale(wanted)})
+            if differs:
                 self._differences.add(f"the database was not created with {option} = '{wanted}', unlike the backup's")
         for statement in entry.list_owner_statements():
             if entry.owner != current["owner"]:

@@ -41,7 +41,7 @@ CREATE_DOMAIN = re.compile(
     rb"(?m)^CREATE DOMAIN (%s) AS (.+?)(?: COLLATE | DEFAULT | NOT NULL| CONSTRAINT |;?$)" % _TABLE
 )
 CREATE_LARGE_OBJECT = re.compile(rb"(?m)^SELECT pg_catalog.lo_create\('(\d+)'\);$")
-DATABASE_OPTION = re.compile(rb" ([A-Z_]+) = '([^']*)'")
+_DATABASE_OPTION = re.compile(rb" ([A-Z_]+) = (?:E?'((?:[^']|'')*)'|(%s))" % _IDENTIFIER)
 DATABASE_PROPERTY = re.compile(
     rb"(?m)^ALTER DATABASE %s (?P<name>CONNECTION LIMIT|IS_TEMPLATE) = (?P<value>\w+);$" % _IDENTIFIER
 )
@@ -210,6 +210,15 @@ def find_column_options(script: bytes) -> set[str]:
 def read_column_types(table: Entry) -> dict[str, str]:
     """Return the types in a table's definition by column name, as `format_type` writes them."""
     return {split_identifiers(name)[0]: kind for name, kind in reversed(table.find(_COLUMN)) if name != "CONSTRAINT"}
+
+
+def read_database_options(database: Entry) -> dict[str, str]:
+    """Return the options of CREATE DATABASE, including those that pg_dump omits if they have their default."""
+    options = {"ICU_RULES": "", "TABLESPACE": "pg_default"}
+    for match in _DATABASE_OPTION.finditer(database.sql):
+        name, literal, identifier = (part.decode(errors="replace") for part in match.groups(b""))
+        options[name] = split_identifiers(identifier)[0] if identifier else literal.replace("''", "'")
+    return options
 
 
 def read_settings(properties: Entry) -> Iterator[Setting]:

@@ -314,3 +314,22 @@ def test_ordinary_owner_recovers_without_the_function_of_a_pooler(create, hosted
     assert "function get_auth(text) was left out" in report
     assert "REVOKE ALL ON FUNCTION pgbouncer.get_auth" in report
     assert query(hosted, "SELECT to_regproc('pgbouncer.get_auth')") == [(None,)]
+
+
+@pytest.mark.heavy
+def test_recovery_names_other_icu_rules_and_another_tablespace(create, tmp_path):
+    target = create(with_schema=False)
+    if not query(target, "SELECT FROM pg_collation AS c WHERE collprovider = 'i' AND to_jsonb(c) ? 'collicurules'"):
+        pytest.skip("this server does not support ICU rules")
+    name = f"tuned_{token_hex(4)}"
+    options = f"TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'und' ICU_RULES '&z < a' TABLESPACE {name}"
+    query(target, "SET allow_in_place_tablespaces = on", f"CREATE TABLESPACE {name} LOCATION ''")
+    try:
+        query(target, f"CREATE DATABASE {name} {options}")
+        schema.upgrade(change_url(target, dbname=name))
+        backup.backup(change_url(target, dbname=name), tmp_path / "backup")
+    finally:
+        query(target, f"DROP DATABASE IF EXISTS {name} WITH (FORCE)", f"DROP TABLESPACE {name}")
+    report = describe_differences(backup.restore(target, tmp_path / "backup"))
+    assert "ICU_RULES = '&z < a'" in report
+    assert f"TABLESPACE = '{name}'" in report

@@ -51,3 +51,10 @@ def test_unread_rows_are_not_mistaken_for_statements():
 def test_damaged_table_data_is_rejected(script, problem):
     with pytest.raises(InvalidInputError, match=problem):
         list(read(script))
+
+
+def test_database_options_are_unquoted_and_have_defaults():
+    plain = dump_script.Entry("a", "DATABASE", b"CREATE DATABASE a WITH ENCODING = 'UTF8';")
+    assert dump_script.read_database_options(plain) == {"ENCODING": "UTF8", "ICU_RULES": "", "TABLESPACE": "pg_default"}
+    tuned = plain._replace(sql=b"""CREATE DATABASE a WITH ICU_RULES = '&A = ''-''' TABLESPACE = "Fast disk";""")
+    assert dump_script.read_database_options(tuned) == {"ICU_RULES": "&A = '-'", "TABLESPACE": "Fast disk"}
