@@ -1,11 +1,13 @@
 """Apply the backup's `ALTER DATABASE` settings to the target, which may have another name."""
 
 import re
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
+from typing import Any
 
 import psycopg
 
+from mesh_storage._postgres.blocking import engine
 from mesh_storage._postgres.connect import session_settings
 from mesh_storage.backup import catalog, dump_script
 from mesh_storage.backup.differences import Differences
@@ -21,8 +23,10 @@ _AFFECTS_VALUES = re.compile(
 """The settings of PostgreSQL on which the result of a check, a generated column or a materialized view may depend."""
 _PRELOADED = {"session_preload_libraries": "", "local_preload_libraries": "$libdir/plugins/"}
 """The settings that load libraries into each session, with the directory of those libraries."""
+_SWITCHES_ROLE = ("role", "session_authorization")
 _PROTECTIVE = (
-    *("role", "session_authorization", "row_security", "restrict_nonsystem_relation_kind"),
+    *_SWITCHES_ROLE,
+    *("row_security", "restrict_nonsystem_relation_kind"),
     *("default_transaction_read_only", "default_transaction_isolation"),
 )
 """The settings without which a session could read or write what it could not before."""
@@ -39,7 +43,7 @@ _SECRET_VALUE = re.compile(
     re.IGNORECASE,
 )
 """Matches a URL or a connection string with a password, an authorization header and a long random token."""
-_BLOCKS_MIGRATIONS = ("role", "session_authorization", "default_transaction_read_only")
+_BLOCKS_MIGRATIONS = (*_SWITCHES_ROLE, "default_transaction_read_only")
 _IN_BACKUP = "`pg_restore --create --schema-only --file=- BACKUP/dump` prints"
 _THIS_DATABASE = "FROM pg_database WHERE datname = current_database()"
 _OWN_SETTINGS = f"""
@@ -74,9 +78,18 @@ class DatabaseSettings:
     """The settings of one restore. Only an empty database stores them, as other applications may use any other one."""
 
     def __init__(
-        self, connection: Driver, differences: Differences, *, is_empty: bool, is_trial: bool, may_skip: bool
+        self,
+        connection: Driver,
+        connect: Mapping[str, Any],
+        differences: Differences,
+        *,
+        is_empty: bool,
+        is_trial: bool,
+        may_skip: bool,
     ) -> None:
         self._connection = connection
+        self._connect = connect
+        """The arguments for another connection to the target."""
         self._differences = differences
         self._is_empty = is_empty
         self._is_trial = is_trial
@@ -172,17 +185,25 @@ class DatabaseSettings:
         """Store a setting, or return the reason why it was left out."""
         if setting.role and not self._has_role(setting.role):
             return "that role does not exist"
-        if self._is_empty and setting.name in _PRELOADED:
-            # The server would store a missing library, and then refuse every connection to the database.
-            for library in filter(None, setting.values):
-                path = library if "/" in library else _PRELOADED[setting.name] + library
-                error = catalog.attempt(self._connection, f"LOAD {literals(path)}")
-                if isinstance(error, psycopg.errors.UndefinedFile):
-                    return f"this server lacks the library {library}"
+        if setting.name in _SWITCHES_ROLE and setting.values != ["none"] and not self._has_role(setting.values[0]):
+            # The server would store it, and then let each session keep the privileges of its login role.
+            return f"the role {setting.values[0]} does not exist"
+        # The server would store a missing library, and then refuse every connection to the database.
+        if self._is_empty and setting.name in _PRELOADED and (library := self._find_missing_library(setting)):
+            return f"this server lacks the library {library}"
         reason = self._alter_database(setting.statement)
         if reason is None and setting.name in _BLOCKS_MIGRATIONS:
             self.may_block_migrations = True
         return reason
+
+    def _find_missing_library(self, setting: Setting) -> str | None:
+        """Load the libraries in another session, because they would stay active in this one and might mask values."""
+        with engine.connect(self._connect) as probe:
+            for library in filter(None, setting.values):
+                path = library if "/" in library else _PRELOADED[setting.name] + library
+                if isinstance(catalog.attempt(probe, f"LOAD {literals(path)}"), psycopg.errors.UndefinedFile):
+                    return library
+        return None
 
     def _store_properties(self, entry: Entry) -> None:
         for match in dump_script.DATABASE_PROPERTY.finditer(entry.sql):

@@ -201,3 +201,25 @@ def test_recovery_computes_values_with_the_settings_of_its_own_role(create, host
     alter_database(hosted, f"ALTER ROLE {owner} IN DATABASE {{}} SET timezone = 'Etc/GMT-1'")
     backup.restore(hosted, tmp_path / "backup", overwrite_all=True)
     assert query(hosted, "TABLE hours") == [(21,)]
+
+
+def test_recovery_never_stores_a_missing_role_that_would_restrict_sessions(create, owner, tmp_path):
+    source, target = create(), create(with_schema=False)
+    alter_database(source, f"ALTER ROLE {owner} IN DATABASE {{}} SET role = departed")
+    backup.backup(source, tmp_path / "backup")
+    with pytest.raises(ConfigurationError, match="the role departed does not exist"):
+        backup.restore(target, tmp_path / "backup")
+    assert "departed" in describe_differences(backup.restore(target, tmp_path / "backup", skip_settings=True))
+
+
+def test_recovery_does_not_run_with_the_library_of_another_role(create, role, tmp_path):
+    source, target = create(), create(with_schema=False)
+    try:
+        query(source, "LOAD 'auto_explain'")
+    except psycopg.errors.UndefinedFile:
+        pytest.skip("this server lacks auto_explain")
+    alter_database(source, f'ALTER ROLE "{role}" IN DATABASE {{}} SET session_preload_libraries = auto_explain')
+    query(source, "CREATE MATERIALIZED VIEW loaded AS SELECT name FROM pg_settings WHERE name LIKE 'auto_explain.%'")
+    backup.backup(source, tmp_path / "backup")
+    assert backup.restore(target, tmp_path / "backup").differences == ()
+    assert query(target, "TABLE loaded") == query(source, "TABLE loaded")
