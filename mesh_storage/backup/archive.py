@@ -527,7 +527,7 @@ class ArchiveLoader:
 
         merges = data.name in selection.merged and data.name in self._types
         may_have_log_rows = is_counted and not merges and self._triggers.may_have_fired
-        if may_have_log_rows and value(self._connection, f"SELECT EXISTS (SELECT FROM ONLY {target})"):
+        if may_have_log_rows and catalog.has_rows(self._connection, name or data.name):
             # An event trigger has logged the creation of an object, perhaps under a key that a row of the backup has.
             execute(self._connection, f"TRUNCATE ONLY {target}")
 

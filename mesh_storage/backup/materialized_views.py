@@ -17,7 +17,7 @@ REFRESH = "MATERIALIZED VIEW DATA"
 _CUSTOM_SETTING = re.compile(rb"(?i)current_setting\s*\(\s*'+(\w+\.[\w.]+)'")
 _NAME_IN_BODY = re.compile(rb'("[^"\n]+"|[\w\x80-\xff]+)\s*(\(?)')
 _ROUTINES = ("FUNCTION", "PROCEDURE")
-_QUERIES = (*_ROUTINES, "AGGREGATE", "OPERATOR", "VIEW", "MATERIALIZED VIEW")
+_QUERIES = (*_ROUTINES, "AGGREGATE", "OPERATOR", "RULE", "VIEW", "MATERIALIZED VIEW")
 _UNSET = "SELECT name FROM unnest(%s::text[]) AS name WHERE coalesce(current_setting(name, true), '') = ''"
 _POPULATED = "SELECT schemaname::text, matviewname::text FROM pg_matviews WHERE ispopulated"
 # A view depends on its relations and functions through its rule.
@@ -120,7 +120,9 @@ class MaterializedViews:
                 continue
             sources[entry.id] = entry
             unvisited += entry.dependencies
-            if entry.kind in _ROUTINES:  # PostgreSQL records no dependencies for a body that is a string.
+            if entry.kind == "VIEW":  # pg_dump may define a view with a placeholder, which a later rule replaces.
+                unvisited += self._ids_by_name.get(f"{entry.name} _RETURN", ())
+            elif entry.kind in _ROUTINES:  # PostgreSQL records no dependencies for a body that is a string.
                 for identifier, parenthesis in entry.find(_NAME_IN_BODY):
                     name = identifier.strip('"') if identifier.startswith('"') else identifier.lower()
                     unvisited += self._ids_by_name.get(name + parenthesis, ())

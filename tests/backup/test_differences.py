@@ -239,7 +239,7 @@ def test_overwrite_follows_the_bodies_of_functions_to_views_and_settings(create,
         CREATE FUNCTION total() RETURNS bigint LANGUAGE sql AS 'TABLE public.totals';
         CREATE MATERIALIZED VIEW early AS SELECT total();
         CREATE FUNCTION tenant() RETURNS text LANGUAGE sql AS $$SELECT current_setting('app.tenant', true)$$;
-        CREATE VIEW "Own" AS SELECT tenant();
+        CREATE VIEW "Own" AS SELECT tenant() || node_name FROM nodes GROUP BY node_id;
         CREATE FUNCTION read_own() RETURNS text LANGUAGE sql AS 'TABLE public."Own"';
         CREATE FUNCTION is_own(name text) RETURNS bool LANGUAGE sql AS 'SELECT name = public.READ_OWN ()';
         CREATE MATERIALIZED VIEW of_job AS SELECT * FROM invoices WHERE is_own(tenant);
