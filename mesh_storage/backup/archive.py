@@ -441,7 +441,8 @@ class ArchiveLoader:
         """Execute an entry. A verification creates the roles that a policy or a user mapping names."""
         while True:
             try:
-                self._triggers.create(sql, entry.description)
+                # Each overwrite creates the large objects again, although they were not missing.
+                self._triggers.create(sql, entry.description, is_missing=not _is_of_large_object(entry))
             except psycopg.errors.UndefinedObject as error:
                 missing = _MISSING_ROLE.fullmatch(error.diag.message_primary or "")
                 if missing is None or not self._selection.is_trial:
@@ -551,3 +552,7 @@ class ArchiveLoader:
 
 def _is_of_event_trigger(entry: Entry) -> bool:
     return entry.kind == "EVENT TRIGGER" or (entry.kind in _PARTS and entry.name.startswith("EVENT TRIGGER "))
+
+
+def _is_of_large_object(entry: Entry) -> bool:
+    return entry.kind.startswith("BLOB") or (entry.kind in _PARTS and entry.name.startswith("LARGE OBJECT"))

@@ -73,9 +73,10 @@ class EventTriggers:
             raise
         execute(self._connection, *(trigger.enable_sql for trigger in self._suspended))
 
-    def create(self, sql: bytes, description: str) -> None:
-        """Create an object in a savepoint, and let the suspended triggers fire for it, except those that fail."""
-        firing = [*self._suspended]
+    def create(self, sql: bytes, description: str, *, is_missing: bool) -> None:
+        """Create an object in a savepoint. If it `is_missing`, the suspended triggers fire, except those that fail."""
+        resumed = self._suspended if is_missing else []
+        firing = [*resumed]
         while True:
             try:
                 with self._connection.transaction():
@@ -88,7 +89,7 @@ class EventTriggers:
                 if failed is None or isinstance(error, psycopg.OperationalError):  # A timeout is not its fault.
                     raise
                 firing.remove(failed)
-        for trigger in self._suspended:
+        for trigger in resumed:
             if trigger in firing:
                 self.may_have_fired = True
                 outcome = "was active only while the restore created the missing objects, and may have added rows"

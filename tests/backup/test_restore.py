@@ -89,11 +89,11 @@ def test_restore_jobs_sets_parallel_maintenance_workers_and_memory(
     shown: list[str] = []
     real = archive.ArchiveLoader
 
-    def load(connection: psycopg.Connection[tuple[str]], *rest: object) -> object:
+    def load(connection: psycopg.Connection[tuple[str]], *rest: object, **options: object) -> object:
         for name in ("max_parallel_maintenance_workers", "maintenance_work_mem"):
             row = connection.execute(f"SHOW {name}".encode()).fetchone()
             shown.append(row[0] if row else "")
-        return real(connection, *rest)
+        return real(connection, *rest, **options)
 
     monkeypatch.setattr(archive, "ArchiveLoader", load)
     storage.restore(saved.path, overwrite=True, jobs=3)
