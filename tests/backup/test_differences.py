@@ -145,7 +145,7 @@ def test_ordinary_owner_hands_a_table_to_a_role_that_may_not_create_one(create, 
 
 def test_recovery_has_the_schema_of_a_self_hosted_pooler(create, tmp_path):
     source, target = create(), create(with_schema=False)
-    if query(source, "SELECT FROM pg_roles WHERE rolname = 'supabase_admin'"):
+    if query(source, "SELECT 1 FROM pg_roles WHERE rolname = 'supabase_admin'"):
         pytest.skip("this server imitates Supabase, which manages that schema")
     with suppress(psycopg.errors.DuplicateObject):
         query(source, "CREATE ROLE pgbouncer")
@@ -295,7 +295,7 @@ def test_overwrite_names_the_functions_and_views_whose_options_have_changed(crea
 
 def test_ordinary_owner_recovers_without_the_function_of_a_pooler(create, hosted, tmp_path):
     source = create()
-    if query(source, "SELECT FROM pg_roles WHERE rolname = 'supabase_admin'"):
+    if query(source, "SELECT 1 FROM pg_roles WHERE rolname = 'supabase_admin'"):
         pytest.skip("this server imitates Supabase, which manages that schema")
     with suppress(psycopg.errors.DuplicateObject):
         query(source, "CREATE ROLE pgbouncer")
@@ -319,7 +319,7 @@ def test_ordinary_owner_recovers_without_the_function_of_a_pooler(create, hosted
 @pytest.mark.heavy
 def test_recovery_names_other_icu_rules_and_another_tablespace(create, tmp_path):
     target = create(with_schema=False)
-    if not query(target, "SELECT FROM pg_collation AS c WHERE collprovider = 'i' AND to_jsonb(c) ? 'collicurules'"):
+    if not query(target, "SELECT 1 FROM pg_collation AS c WHERE collprovider = 'i' AND to_jsonb(c) ? 'collicurules'"):
         pytest.skip("this server does not support ICU rules")
     name = f"tuned_{token_hex(4)}"
     options = f"TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'und' ICU_RULES '&z < a' TABLESPACE {name}"
