@@ -1,5 +1,6 @@
 """Combine the tables of all files into one topology with unique node names, and collect all of its problems."""
 
+import re
 from collections import defaultdict
 from dataclasses import replace
 from typing import Any
@@ -34,7 +35,10 @@ _AMBIGUOUS_END = Flaw(
     options=(),
 )
 _UNDECLARED = Flaw(
-    "there is no node {value}; declare it; --lenient skips the route", "skipped {rows} to undeclared nodes", options=()
+    "there is no node {value}; declare it; --lenient skips the route", "skipped {rows} to undeclared nodes"
+)
+_MISSPELLED_END = _UNDECLARED._replace(
+    problem="there is no node {value}; refer to a declared node by its exact id; --lenient skips the route", options=()
 )
 _LOOP = Flaw("the route leads from {value} to itself; --lenient skips it", "skipped {rows} from a node to itself")
 _CONFLICT = Flaw(
@@ -232,12 +236,16 @@ class Collector:
         if len(ends & names) > len(ends & ids.keys()):  # The links use names, so an equal id is a coincidence.
             ids = {node_id: node for node_id, node in ids.items() if node_id not in names}
         repeated = {*self._repeated_names, *(node.repeated_name for node in self.topology.nodes)} - ids.keys()
+        spellings = self._list_spellings(ids) if is_graph and ends - ids.keys() - names else set[str]()
         for record in records:
             ambiguous = {end: record.values[end] for end in ENDS if record.values[end] in repeated}
             unknown = [end for end in ENDS if record.values[end] not in ids and record.values[end] not in names]
             if unknown and is_graph:
                 if (name := record.values[unknown[0]]) not in self.rejected_nodes:
-                    self._findings.add_flaw("routes", record.location, unknown[0], _UNDECLARED, quoted(name))
+                    # A link to `b:eth1`, or between two unknown ends, probably connects nodes that the file has.
+                    is_dangling = len(unknown) == 1 and spellings.isdisjoint(_list_words(name))
+                    flaw = _UNDECLARED if is_dangling else _MISSPELLED_END
+                    self._findings.add_flaw("routes", record.location, unknown[0], flaw, quoted(name))
             elif not all(self._resolve_end(record, end, ids) for end in ENDS):
                 continue
             elif not _is_loop(record.values):
@@ -247,6 +255,11 @@ class Collector:
                     self._findings.add_flaw("routes", record.location, end, _AMBIGUOUS_END, quoted(name))
             elif record.values["source"] not in self._repeated_names:
                 self._findings.add_flaw("routes", record.location, "target", _LOOP, quoted(record.values["source"]))
+
+    def _list_spellings(self, ids: NodesById) -> set[str]:
+        """Return the ids, names and addresses of the nodes, without their letter case."""
+        values = (node.values.get(column) for node in self.topology.nodes for column in ("name", "ip_address"))
+        return {str(value).casefold() for value in (*ids, *values) if value is not None}
 
     def _resolve_end(self, route: Record, end: str, ids: NodesById) -> bool:
         """Replace an id with the node's name. Return whether the end is valid."""
@@ -261,6 +274,12 @@ class Collector:
             route.values["source_mesh" if end == "source" else "target_mesh"] = node.values["mesh"]
         route.values[end] = node.values.get("name")
         return "name" in node.values
+
+
+def _list_words(end: str) -> list[str]:
+    """Return the end of a link, and those of its parts that could name a node."""
+    text = end.casefold()
+    return [text, *re.split(r"[\s:/@,()]+", text), *re.split(r"[\W_]+", text)]
 
 
 def _list_keys(node: Record) -> list[tuple[str | None, ...]]:
