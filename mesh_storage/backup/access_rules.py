@@ -24,8 +24,13 @@ _DEFAULTS_OF_ROLE = re.compile(rb'^(ALTER DEFAULT PRIVILEGES) FOR ROLE (?:"(?:[^
 _POOLER_ROLE = "pgbouncer"
 _NOT_GRANTED_OR_REVOKED = ("01006", "01007")
 """The server only warns a role that does not own the object."""
-_REFUSALS = (psycopg.ProgrammingError, psycopg.errors.InvalidGrantOperation, psycopg.errors.InvalidParameterValue)
-"""The errors for a missing role, object or privilege."""
+_REFUSALS = (
+    psycopg.ProgrammingError,
+    psycopg.errors.InvalidGrantOperation,
+    psycopg.errors.InvalidParameterValue,
+    psycopg.errors.FeatureNotSupported,
+)
+"""The errors for a missing role, object or privilege, and for a sequence whose table has not received its owner."""
 _IS_EXEMPT = "SELECT rolsuper OR rolbypassrls FROM pg_roles WHERE rolname = current_user"
 _IS_SUPERUSER = "SELECT rolsuper FROM pg_roles WHERE rolname = %s"
 _MAY_LEND_SCHEMA = """

@@ -1,6 +1,8 @@
-"""Notice the functions and views that a restore keeps, although the backup defines them differently."""
+"""Notice the functions, views and policies that a restore keeps, although the backup defines them differently."""
 
 import re
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from mesh_storage.backup import catalog
@@ -26,6 +28,15 @@ _BODIES = """
 _ENDINGS = (b";", b"\n  WITH ", b"$;", b"_")
 """The text after a whole definition: its semicolon, an option of a view, or the rest of a dollar quote."""
 _VIEW_BODY = "SELECT rtrim(pg_get_viewdef(%s::oid), ';')"
+_POLICY = """
+    SELECT concat(
+        'CREATE POLICY ', quote_ident(policyname), ' ON ', format('%%I.%%I', schemaname, tablename),
+        ' AS ' || nullif(permissive, 'PERMISSIVE'), ' FOR ' || nullif(cmd, 'ALL'),
+        ' USING (' || qual || ')', ' WITH CHECK (' || with_check || ')', ';'
+    ), ARRAY(SELECT quote_ident(role) FROM unnest(roles) AS role WHERE role <> 'public')
+    FROM pg_policies WHERE schemaname = %(namespace)s AND tablename || ' ' || policyname = %(name)s
+"""
+_POLICY_ROLES = re.compile(r" TO (.*?)(?= USING \(| WITH CHECK \(|;$)", re.MULTILINE)
 _ROUTINE_HEADER = re.compile(rb"(?ms)^CREATE (?:OR REPLACE )?(.*?)^ *(?:AS|RETURN|BEGIN ATOMIC)\b")
 _WORD_OR_SETTING = re.compile(rb"\bSET .*|\S+")
 _VIEW_OPTION = re.compile(rb"\b(security_invoker|security_barrier|check_option)='?(\w+)")
@@ -44,7 +55,7 @@ class _Definition(NamedTuple):
 
 
 class KeptObjects:
-    """The functions and views that existed before a restore."""
+    """The functions, views and policies that existed before a restore."""
 
     def __init__(self, connection: Driver, namespace: str) -> None:
         self._connection = connection
@@ -57,6 +68,8 @@ class KeptObjects:
 
     def compare(self, entry: Entry) -> None:
         """Compare an entry with the object of its name. The `search_path` must be empty, as it was for pg_dump."""
+        if entry.kind == "POLICY":
+            self._compare_policy(entry)
         # pg_dump may define a view with a placeholder, which a later rule replaces.
         name = (entry.namespace, entry.name.removesuffix(" _RETURN"))
         is_definition = entry.kind in _KINDS or name[1] != entry.name
@@ -76,11 +89,26 @@ class KeptObjects:
         else:
             self._changed.setdefault(name, entry.kind.lower())
 
+    def _compare_policy(self, entry: Entry) -> None:
+        with self._using_dump_formats():
+            found = rows(self._connection, _POLICY, namespace=entry.namespace, name=entry.name)
+        script = entry.sql.decode(self._connection.info.encoding, errors="replace")
+        for statement, roles in found:
+            listed = _POLICY_ROLES.search(script) if roles else None
+            has_same_roles = {*roles} == {*(listed[1].split(", ") if listed else ())}
+            if not has_same_roles or statement not in script.replace(listed[0] if listed else "", "", 1):
+                self._changed[entry.namespace, entry.name] = "policy"
+
     def _read_view(self, oid: int) -> str:
-        with self._connection.transaction(force_rollback=True):
-            # The session may have the database's formats, whereas pg_dump has written constants in these.
-            execute(self._connection, "SET LOCAL datestyle = ISO; SET LOCAL intervalstyle = postgres")
+        with self._using_dump_formats():
             return str(value(self._connection, _VIEW_BODY, oid))
+
+    @contextmanager
+    def _using_dump_formats(self) -> Generator[None]:
+        """Write constants as pg_dump has. The session may have the database's formats."""
+        with self._connection.transaction(force_rollback=True):
+            execute(self._connection, "SET LOCAL datestyle = ISO; SET LOCAL intervalstyle = postgres")
+            yield
 
     def report(self, differences: Differences) -> None:
         for name, kind in self._changed.items():

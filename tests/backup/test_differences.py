@@ -333,3 +333,28 @@ def test_recovery_names_other_icu_rules_and_another_tablespace(create, tmp_path)
     report = describe_differences(backup.restore(target, tmp_path / "backup"))
     assert "ICU_RULES = '&z < a'" in report
     assert f"TABLESPACE = '{name}'" in report
+
+
+def test_overwrite_names_the_policies_that_have_changed(create, role, tmp_path):
+    url = create()
+    names = ("same", "condition", "roles", "widened")
+    clauses = f"""AS RESTRICTIVE FOR UPDATE TO pg_monitor, "{role}" USING (tenant = 'red') WITH CHECK (amount > 0)"""
+    query(url, INVOICES, *(f"CREATE POLICY {name} ON invoices {clauses}" for name in names))
+    query(url, "CREATE POLICY plain ON invoices USING (tenant <> ' TO x;')")
+    backup.backup(url, tmp_path / "backup")
+    query(
+        url,
+        "ALTER POLICY condition ON invoices USING (true)",
+        "ALTER POLICY roles ON invoices TO pg_monitor",
+        "ALTER POLICY widened ON invoices TO PUBLIC",
+    )
+    restored = backup.restore(url, tmp_path / "backup", overwrite_all=True)
+    assert sorted(difference.description.split()[3] for difference in restored.differences) == [*names[1:]]
+
+
+def test_ordinary_owner_takes_over_a_table_with_a_serial_column(create, hosted, role, tmp_path):
+    source = create()
+    query(source, "CREATE TABLE devices (id serial PRIMARY KEY)", f'ALTER TABLE devices OWNER TO "{role}"')
+    backup.backup(source, tmp_path / "backup")
+    assert "now belong to" in describe_differences(backup.restore(hosted, tmp_path / "backup"))
+    assert query(hosted, "INSERT INTO devices DEFAULT VALUES RETURNING id") == [(1,)]

@@ -66,7 +66,7 @@ def search_system() -> list[Path]:
 
 def search_path(program: str) -> list[Path]:
     """Return the directories of PATH that have `program`, in their order."""
-    found = (shutil.which(program, path=directory) for directory in os.get_exec_path())
+    found = (shutil.which(Path(directory, program)) for directory in os.get_exec_path())
     return list(dict.fromkeys(Path(path).absolute().parent for path in found if path))
 
 
