@@ -44,7 +44,8 @@ class Line:
         # If all threads waited for a row lock, its holder would find no thread in which to finish.
         limit = pool_size if self._threads is None else min(pool_size, self._threads.total_tokens)
         self._free = max(1, int(limit) - 1)
-        self._lacked_thread_at = -math.inf
+        self._unused_at = -math.inf
+        """The latest time at which a place belonged to a request that did not wait for the database."""
         self._started = OrderedDict[_Turn, None]()
         self._unstarted = OrderedDict[_Turn, None]()
         self.progress = 0
@@ -82,15 +83,15 @@ class Line:
 
     def lacks_threads(self) -> bool:
         """Return whether a further request would wait in FastAPI's queue for threads, which has no time limit."""
-        if self._threads is None or self._threads.available_tokens > 0 or self._started:
-            return False
-        self._lacked_thread_at = now()
-        return True
+        return self._threads is not None and self._threads.available_tokens <= 0 and not self._started
+
+    def note_unused_place(self) -> None:
+        self._unused_at = now()
 
     def is_worth_waiting(self, earlier_progress: int) -> bool:
-        """Return whether the line has moved, or is held up by threads instead of the database."""
+        """Return whether the line has moved, or is held up by something else than the database."""
         if self.progress == earlier_progress:
-            return now() - self._lacked_thread_at < _RECENT_S
+            return now() - self._unused_at < _RECENT_S
         return self.progress > earlier_progress
 
     def count_request(self, *, has_failed: bool) -> None:
@@ -174,6 +175,8 @@ class Admission:
         self._pool.reserve.remove_request(self)
         if state == "used" or self._has_failed:
             self._line.count_request(has_failed=self._has_failed)
+        elif state == "reserved":
+            self._line.note_unused_place()
         if state in ("reserved", "used"):
             self._line.give_back()
         self._depart()
@@ -190,6 +193,7 @@ class Admission:
         with self._state_lock:
             if self._state != "reserved":
                 return
+            self._line.note_unused_place()
             if self._line.lacks_threads():
                 self._loop.call_later(_THREAD_POLL_S, self._end_reservation)
                 return

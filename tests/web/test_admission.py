@@ -243,6 +243,7 @@ def test_timeout_of_the_unit_of_work_limits_the_wait(open_lazily):
     asyncio.run(main())
 
 
+@pytest.mark.heavy
 @pytest.mark.timing
 def test_line_that_moves_is_served_beyond_the_pool_timeout(open_lazily):
     app = FastAPI()
@@ -251,7 +252,8 @@ def test_line_that_moves_is_served_beyond_the_pool_timeout(open_lazily):
     async def report(uow: Unit):
         await call(uow.session.execute, text("SELECT pg_sleep(0.05)"))
 
-    assert count_statuses(request_all(app, open_lazily(pool_size=2, pool_timeout=1), *["/"] * 30)) == {200: 30}
+    # A full garbage collection can pause a test process for over a second, during which the line does not move.
+    assert count_statuses(request_all(app, open_lazily(pool_size=2, pool_timeout=4), *["/"] * 120)) == {200: 120}
 
 
 @pytest.mark.parametrize("handling", ["propagates", "replaces", "catches"])
