@@ -26,7 +26,7 @@ def store_unchecked(url, *settings):
 
 def test_recovery_names_each_harmless_setting_that_it_cannot_store(create, hosted, owner, tmp_path):
     source = create()
-    store_unchecked(source, "log_min_duration_statement=500", "auto_explain.log_analyze=on", "force_parallel_mode=on")
+    store_unchecked(source, "log_min_duration_statement=500", "auto_explain.log_analyze=on", "stats_temp_directory=on")
     alter_database(source, f"ALTER ROLE {owner} IN DATABASE {{}} SET log_statement = 'ddl'")
     alter_database(source, "ALTER DATABASE {} CONNECTION LIMIT 30")
     backup.backup(source, tmp_path / "backup")
@@ -36,7 +36,7 @@ def test_recovery_names_each_harmless_setting_that_it_cannot_store(create, hoste
     assert statements == [
         f"""ALTER DATABASE "{name}" SET log_min_duration_statement TO '500';""",
         f"""ALTER DATABASE "{name}" SET "auto_explain.log_analyze" TO 'on';""",
-        f"""ALTER DATABASE "{name}" SET force_parallel_mode TO 'on';""",
+        f"""ALTER DATABASE "{name}" SET stats_temp_directory TO 'on';""",
         f"""ALTER ROLE {owner} IN DATABASE "{name}" SET log_statement TO 'ddl';""",
     ]
     assert query(hosted, "SELECT datconnlimit FROM pg_database WHERE datname = current_database()") == [(30,)]
