@@ -153,7 +153,7 @@ def test_history_omits_an_expired_delivery_that_is_being_acknowledged(storage, r
     storage.messages.claim("gw")
     raw.execute("UPDATE mesh_deliveries SET available_at = now(), expires_at = now()")
     with raw.transaction():
-        raw.execute("SELECT FROM mesh_deliveries FOR UPDATE")
+        raw.execute("SELECT FROM mesh_deliveries WHERE receiver = 'gw' FOR UPDATE")
         assert storage.messages.history("gw").items == []
     assert [result.message_id for result in storage.messages.history("gw").items] == [message_id]
 
