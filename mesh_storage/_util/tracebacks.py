@@ -1,4 +1,4 @@
-"""Describe the failure of an application's function for the log, without a text that may contain a secret."""
+"""Describe the failure of an application's function for the log, without a message that may contain a secret."""
 
 import os
 import traceback

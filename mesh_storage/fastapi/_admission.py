@@ -89,7 +89,7 @@ class Line:
         self._unused_at = now()
 
     def is_worth_waiting(self, earlier_progress: int) -> bool:
-        """Return whether the line has moved, or is held up by something else than the database."""
+        """Return whether the line has moved, or waits for something other than the database."""
         if self.progress == earlier_progress:
             return now() - self._unused_at < _RECENT_S
         return self.progress > earlier_progress

@@ -101,7 +101,7 @@ def _find_shared_name(node: Record, siblings: dict[str, list[str]]) -> str | Non
     name = node.values["name"]
     if node.repeated_name is None:
         return name if name in siblings else None
-    # The caller of `import_topology` may have given the node a name of its own.
+    # The caller of `import_topology` may have given the node another name.
     is_renamed = name not in (node.repeated_name, _add_suffix(node.repeated_name, _read_suffix(name)))
     return None if is_renamed else node.repeated_name
 
