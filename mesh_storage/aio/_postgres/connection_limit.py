@@ -178,7 +178,7 @@ class AsyncReserve:
         return ticket in self._loans
 
     def pass_on(self, ticket: object, connection: object) -> None:
-        """Let the loan last until its connection is given back."""
+        """Let the loan last until its connection is released."""
         with self._lock:
             if ticket in self._loans:
                 self._loans[connection] = self._loans.pop(ticket)
