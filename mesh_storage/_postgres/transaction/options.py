@@ -7,6 +7,7 @@ from typing import Any, Literal, NamedTuple, Protocol, get_args
 
 from psycopg import sql
 
+from mesh_storage._postgres.transaction.tenants import Tenant
 from mesh_storage._util.arguments import flag_error
 from mesh_storage.errors import ConflictError, InvalidInputError, StorageTimeoutError
 from mesh_storage.models import StateEntry
@@ -58,6 +59,8 @@ class TransactionOptions(NamedTuple):
     """The web request whose dependency has opened the unit of work."""
     is_batch: bool = False
     """Whether the transaction serves the direct calls of several callers, whose contexts it does not have."""
+    tenant: Tenant | None = None
+    """The tenant that the transaction selects. With None, it takes the caller's, if the storage has a variable."""
 
     def check(self) -> None:
         if not isinstance(self.read_only, bool):

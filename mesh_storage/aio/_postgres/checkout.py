@@ -271,7 +271,7 @@ class AsyncCheckout[TransactionT]:
     async def prepare_begin(self) -> tuple[bytes, ...]:
         """Return the commands that begin a transaction, or send them now if a pooler has to assign a server first."""
         pooler = self.pool.pooler
-        statements = build_begin(self.options.isolation, read_only=self.options.read_only)
+        statements = self._build_begin()
         if pooler is not None or self.connection.deadline is not None:
             statements += await local_settings(self.connection, pooler)
         if pooler is None:
@@ -295,8 +295,14 @@ class AsyncCheckout[TransactionT]:
             await call_sqlalchemy(connection.events.begin)
 
     async def build_begin_sql(self) -> bytes:
-        begin = build_begin(self.options.isolation, read_only=self.options.read_only)
-        return b"; ".join(begin + await local_settings(self.connection, self.pool.pooler))
+        return b"; ".join(self._build_begin() + await local_settings(self.connection, self.pool.pooler))
+
+    def _build_begin(self) -> tuple[bytes, ...]:
+        options = self.options
+        begin = build_begin(options.isolation, read_only=options.read_only)
+        if options.tenant is None:
+            return begin
+        return (*begin, options.tenant.in_block)
 
     async def share(self, begin: Callable[[], Awaitable[None]]) -> sqlalchemy.Connection:
         """Share the connection. Transactions that SQLAlchemy starts later get the same BEGIN statement and settings."""
