@@ -14,6 +14,7 @@ import psycopg
 import sqlalchemy.exc
 import sqlalchemy.orm.exc
 
+from mesh_storage._postgres.transaction.tenants import UNSELECTED
 from mesh_storage.errors import (
     AlreadyExistsError,
     ConfigurationError,
@@ -120,9 +121,10 @@ FREEZE = (
 # A policy violation shares SQLSTATE 42501 with a missing privilege. The function's name is the same in every locale.
 _POLICY_VIOLATED = ("42501", "ExecWithCheckOptions")
 _POLICY_ADVICE = (
-    "A row-level security policy rejects the row: select the row's tenant before the write, or change the policy. Keys "
-    "are unique across tenants, so use another key if this one belongs to another tenant (see docs/tenants.md)."
+    "A row-level security policy rejects the row: select the row's tenant before the write, or change the policy (see "
+    "docs/tenants.md)."
 )
+_UNDEFINED_OBJECT = "42704"
 _LOCAL_JOIN = "joins between distributed and local tables"  # Citus does not translate its messages.
 _LOCAL_JOIN_ADVICE = (
     "In a distributed database, a subquery on node states or messages cannot refer to another table. Replace "
@@ -246,6 +248,8 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
             f"of work. PostgreSQL reports {error.diag.message_primary!r} (SQLSTATE {sqlstate})",
             sqlstate=sqlstate,
         )
+    if (of_tenant := _translate_tenant_error(error, sqlstate)) is not None:
+        return of_tenant
     source = error.diag.source_function
     if source == "ReportConnectionError" or (sqlstate == INTERNAL_ERROR and source in _WORKER_FAILED):
         return UnavailableError(
@@ -268,6 +272,32 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     if kind in (AlreadyExistsError, MissingReferenceError):
         field = _find_key_field(error, is_unique=kind is AlreadyExistsError)
     return kind(message, field=field, sqlstate=sqlstate, constraint=constraint)
+
+
+def _translate_tenant_error(error: psycopg.Error, sqlstate: str) -> MeshStorageError | None:
+    message = error.diag.message_primary or ""
+    if sqlstate == _UNDEFINED_OBJECT and UNSELECTED in message:
+        return ConfigurationError(
+            "no tenant is selected, but the statement uses an isolated table; set the tenant first (see "
+            "docs/tenants.md)",
+            sqlstate=sqlstate,
+        )
+    if (sqlstate, error.diag.source_function) != _POLICY_VIOLATED:
+        return None
+    if "USING" in message:  # An upsert has met a row that it may not update.
+        return AlreadyExistsError(
+            "the key is taken by a row of another tenant, or by one that a policy protects; use a key that is unique "
+            f"across tenants. PostgreSQL reports {message!r} (SQLSTATE {sqlstate})",
+            sqlstate=sqlstate,
+        )
+    if re.search(r"\bmesh_tenant\b", message):
+        return InvalidInputError(
+            "a row names another tenant than the selected one; leave its tenant unset, or select that tenant. "
+            f"PostgreSQL reports {message!r} (SQLSTATE {sqlstate})",
+            field="tenant",
+            sqlstate=sqlstate,
+        )
+    return None
 
 
 def _find_advice(error: psycopg.Error, sqlstate: str) -> str | None:

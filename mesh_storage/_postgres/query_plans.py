@@ -155,9 +155,13 @@ class IndexPlans:
             f"INSERT INTO {table}" in self._triggered
         )  # An upsert may update, so UPDATE triggers are listed here too.
 
+    def fires_trigger(self, statement: Statement) -> bool:
+        """Return whether a statement fires an application's trigger."""
+        return any(f"{command} {table}" in self._triggered for command, table in statement.modifications)
+
     def choose(self, statement: Statement, *, replaces_plans: bool) -> Wrapping | None:
         """Return the commands for a statement, unless it needs none, or an application's trigger would inherit them."""
-        if statement.plan is Plan.FREE or not self._triggered.isdisjoint(map(" ".join, statement.modifications)):
+        if statement.plan is Plan.FREE or self.fires_trigger(statement):
             return None
         return _build_wrapping(
             statement.tables.intersection(SINCE) if statement.plan in (Plan.LISTING, Plan.PAGE) else frozenset[str](),

@@ -6,13 +6,17 @@ from functools import partial
 
 from mesh_storage import health, schema
 from mesh_storage._postgres.replication import ServerState
+from mesh_storage._postgres.tenancy import NotIsolatedError, Tenancy
+from mesh_storage._postgres.tenant_policies import LEAKING_VIEWS, POLICIES, Policies
 from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.tenants import NO_TENANT
 from mesh_storage.aio._citus.shards import is_single_server
 from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools
 from mesh_storage.aio._concurrency.primitives import call_sqlalchemy, together
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.replicas import AsyncReplica
 from mesh_storage.aio._postgres.server_state import query_server_state
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.health import Health
 from mesh_storage.schema.deploy import locate
@@ -42,7 +46,8 @@ async def _query_primary(pool: AsyncPool, timeout: float, *, with_position: bool
     facts = unreachable = Health(False, False, None, None, schema.head(), pool.size, pool.in_use)
     primary: ServerState | None = None
     try:
-        options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
+        tenant = None if pool.tenancy is None else NO_TENANT
+        options = TransactionOptions(read_only=True, timeout=timeout, overflow=True, tenant=tenant)
         async with await pool.acquire(options) as transaction:
             started = time.perf_counter()
             (row,) = await transaction.fetch_all(health.FACTS)
@@ -74,6 +79,8 @@ async def _query_primary(pool: AsyncPool, timeout: float, *, with_position: bool
                     broken=tuple(broken) if tables.revision == facts.head else (),
                     missing_indexes=tuple(missing_indexes) if tables.revision == facts.head else (),
                 )
+                if pool.tenancy is not None:
+                    facts = await _add_tenant_facts(transaction, pool.tenancy, facts)
                 if may_have_api_roles:
                     ((exposed, roles),) = await transaction.fetch_all(health.EXPOSED)
                     facts = replace(facts, exposed_tables=tuple(exposed), exposed_to=tuple(roles))
@@ -93,5 +100,13 @@ async def _query_primary(pool: AsyncPool, timeout: float, *, with_position: bool
     except ClosedError:
         raise
     except MeshStorageError as error:
-        return replace(unreachable, error=error), None
+        problems = (str(error),) if isinstance(error, NotIsolatedError) else ()
+        return replace(unreachable, error=error, tenant_problems=problems), None
     return facts, primary
+
+
+async def _add_tenant_facts(transaction: AsyncTransaction, tenancy: Tenancy, facts: Health) -> Health:
+    (row,) = await transaction.fetch_all(POLICIES)
+    tenancy.update(Policies(*row))
+    views = tuple(name for (name,) in await transaction.fetch_all(LEAKING_VIEWS))
+    return replace(facts, tenant_problems=tuple(tenancy.policies.list_problems()), leaking_views=views)

@@ -2,23 +2,48 @@
 
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 
 from mesh_storage import _maintenance as maintenance_sql
 from mesh_storage._maintenance import Maintained
 from mesh_storage._postgres.statement import Row
+from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.tenants import NO_TENANT, SERVICE
 from mesh_storage._queue.scan_hints import FIRST, MessagePosition
+from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.tenants import refuse_hidden_tables
 from mesh_storage.aio._unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.errors import ConfigurationError
 
 type Begin = Callable[[], AsyncUnitOfWorkContext]
 
 
 async def run_maintenance(
-    begin: Begin, changes_age: timedelta, messages_age: timedelta | None, results_age: timedelta | None
+    storage: object,
+    pool: AsyncPool,
+    changes_age: timedelta,
+    messages_age: timedelta | None,
+    results_age: timedelta | None,
 ) -> Maintained:
     """Delete all outdated rows. A pass ends at its first partial step, so steady traffic cannot starve the next one."""
+    tenancy = pool.tenancy
+    tenant = tenancy and tenancy.read()
+    if tenant is NO_TENANT:
+        raise ConfigurationError(
+            "no tenant is selected, but maintain deletes only one tenant's rows; call it for each tenant, for example "
+            "with every(..., tenants=) (see docs/tenants.md)"
+        )
+    begin = partial(AsyncUnitOfWorkContext, storage, pool, TransactionOptions(autocommit=True, tenant=tenant))
+    if tenancy is None:
+        context = begin()
+        async with context:
+            await refuse_hidden_tables(context.transaction, "mesh_messages", "mesh_deliveries", "mesh_state")
     total = await _remove_outdated(begin, changes_age)
     if total.expired:  # These deletions are changes too.
         total += await _remove_outdated(begin, changes_age)
+    if tenancy is not None and tenancy.policies.admits_service:  # A process that dies leaves its leases behind.
+        as_service = TransactionOptions(autocommit=True, tenant=SERVICE)
+        await _remove_outdated(partial(AsyncUnitOfWorkContext, storage, pool, as_service), changes_age)
     has_more = True
     while has_more:
         async with begin() as uow:

@@ -1,7 +1,7 @@
 """The `with` block of a unit of work, which acquires a transaction from the pool and always releases it."""
 
 import logging
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from types import TracebackType
 from typing import NoReturn, Self
@@ -9,6 +9,7 @@ from typing import NoReturn, Self
 from sqlalchemy.exc import PendingRollbackError
 
 from mesh_storage._adapters.sqlalchemy.object_state import is_edited
+from mesh_storage._postgres.tenancy import TenantBinding
 from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, failed_before
 from mesh_storage._postgres.transaction.options import TransactionOptions, WebRequest
 from mesh_storage._postgres.transaction.retry import Retry
@@ -19,9 +20,9 @@ from mesh_storage.aio._postgres.checkout import NO_CONNECTION
 from mesh_storage.aio._postgres.closing import shorten_cleanup
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.replicas import AsyncReplicaReader
-from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._postgres.transaction import AsyncTransaction, check_tenant
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
-from mesh_storage.errors import MeshStorageError
+from mesh_storage.errors import InvalidInputError, MeshStorageError
 
 logger = logging.getLogger("mesh_storage")
 
@@ -81,11 +82,18 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                     await pool.make_ready(self._options.timeout)
                 if (level := pool.server.isolation) and self.uses_default_isolation and not self._options.isolation:
                     self._options = self._options.with_default(level, on_replica=self.reader is not None)
+            options = self._options
+            binding = None
+            if pool.tenancy is not None and (self.is_callers or self.calls_handler):
+                binding = TenantBinding(pool.tenancy, "unit of work")
+                options = options._replace(tenant=binding.tenant)
             if self.is_lazy:
-                transaction = self.transaction_class(pool, NO_CONNECTION, self._options)
+                transaction = self.transaction_class(pool, NO_CONNECTION, options)
                 transaction.defer_connection(self._started_at, None if self.reader is None else self.reader.acquire)
             else:
-                transaction = await (self.reader or pool).acquire(self._options)
+                transaction = await (self.reader or pool).acquire(options)
+            if binding is not None:
+                transaction.bind(binding)
         except BaseException as error:
             self._is_open = False
             if telemetry is not None:
@@ -118,6 +126,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             self.owner = None
             OPEN_UNIT.set(self._outer)  # `reset` would fail when FastAPI ends a dependency in another context.
             EDITING.set(self._outer and self._outer.transaction.objects)
+        if transaction.binding is not None:
+            _settle_tenant(transaction, transaction.binding)
         try:
             try:
                 if error is None and self._commits:
@@ -223,6 +233,22 @@ class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
     ) -> None:
         self._started_at = self.transaction.connected_at or now()
         await super().__aexit__(kind, error, traceback)
+
+
+def _settle_tenant(transaction: AsyncTransaction, binding: TenantBinding) -> None:
+    """Take the caller's tenant if there is none yet, and stop comparing, because the application's code has ended."""
+    with suppress(InvalidInputError):
+        check_tenant(transaction, binding)
+    binding.suspend()
+
+
+async def finish_handler(transaction: AsyncTransaction) -> None:
+    """Flush the work of a handler or a task while the context variables that it has set still apply."""
+    if transaction.binding is not None:
+        _settle_tenant(transaction, transaction.binding)
+    session = transaction.session
+    if session is not None and not transaction.has_failed() and session.flusher.may_have_changes():
+        await transaction.in_session(session.flusher.flush_all, False)
 
 
 def _discard_edits(transaction: AsyncTransaction) -> None:

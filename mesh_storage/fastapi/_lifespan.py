@@ -42,6 +42,7 @@ def lifespan(storage: Storage, *tasks: Task) -> Callable[[object], AbstractAsync
         if get_pool(storage).closed:
             storage._reopen()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         await call_storage(storage, get_pool(storage).make_ready, None)
+        await call_storage(storage, storage._check_isolation)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         if isinstance(app, FastAPI):
             app.state.mesh_storage = storage
         with announce_shutdown(storage.end_long_polls):

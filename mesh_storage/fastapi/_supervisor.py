@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from contextvars import copy_context
 from functools import partial
 
 from mesh_storage._kv.restarts import FATAL, Restarts, find_transient
@@ -15,6 +16,7 @@ from mesh_storage._queue.handlers import DEFAULT_STOP
 from mesh_storage._util.arguments import check_done
 from mesh_storage._util.callers import find_definition
 from mesh_storage._util.clock import now
+from mesh_storage._util.contexts import await_in_context
 from mesh_storage._util.signals import has_handler
 from mesh_storage._util.threads import in_thread
 from mesh_storage.errors import ClosedError, InvalidInputError, MeshStorageError
@@ -94,9 +96,7 @@ class Supervisor:
         while True:
             started = now()
             try:
-                result = await self._start(function)
-                if inspect.isawaitable(result):
-                    result = await result
+                result = await await_in_context(copy_context(), self._call, function)  # It may select a tenant.
             except (MeshStorageError, ExceptionGroup) as error:
                 transient = find_transient(error, _is_fatal)
             else:
@@ -107,6 +107,10 @@ class Supervisor:
             if self._stop.is_set():
                 return
             await asyncio.sleep(restarts.next_pause())
+
+    async def _call(self, function: Callable[..., object]) -> object:
+        result = await self._start(function)
+        return await result if inspect.isawaitable(result) else result
 
     async def _start(self, function: Callable[..., object]) -> object:
         current = asyncio.current_task()

@@ -158,6 +158,8 @@ class Fence(NamedTuple):
     """Asks the server whether the lease is held, as the tenant that acquired it. The async API awaits the result."""
     confirmed_until: datetime | None = None
     """The expiry time that another connection has just read, for a transaction whose snapshot may predate a renewal."""
+    owner: Tenant | None = None
+    """The tenant that can see the lease, if the storage has tenants."""
 
     @property
     def check(self) -> bytes:

@@ -28,14 +28,18 @@ class Tenant(NamedTuple):
     """Selects the tenant for a statement without BEGIN, where SET LOCAL would cause a warning."""
 
 
-@lru_cache(10_000)
 def build_tenant(name: str) -> Tenant:
+    return _build(name) if name else NO_TENANT
+
+
+@lru_cache(10_000)
+def _build(name: str) -> Tenant:
     literal = sql.Literal(name).as_bytes(None)
     return Tenant(name, b"SET LOCAL app.tenant = %b" % literal, b"SELECT set_config('app.tenant', %b, true)" % literal)
 
 
-NO_TENANT = build_tenant("")
-SERVICE = build_tenant(SERVICE_NAME)
+NO_TENANT = _build("")
+SERVICE = _build(SERVICE_NAME)
 
 
 def to_tenant_name(value: object, field: str = "tenant") -> str:

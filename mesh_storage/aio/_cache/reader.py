@@ -202,9 +202,9 @@ class AsyncReader:
         await self._entries.close()
 
     def _may_share(self, read: CachedRead) -> bool:
-        """Return False if an engine listener or a Session filter could give another caller a different result."""
+        """Return False if a tenant, an engine listener or a Session filter could give another caller a different result."""
         is_filtered = read.aggregate in ("meshes", "nodes", "routes") and any(self._pool.sessions.by_call[READS])
-        return not is_filtered and self._pool.listeners.allow_sharing()
+        return not is_filtered and self._pool.allow_sharing()
 
     async def _find[M: Base](self, read: CachedRead, encoding: Encoding[M]) -> list[M] | None:
         """Return the objects cached in Redis, or None if there is no valid entry."""
@@ -250,7 +250,7 @@ class AsyncReader:
     async def _follow(self) -> float | None:
         """Poll the database for changes, and return the seconds until the next poll."""
         try:
-            if self._pool.listeners.allow_sharing():
+            if self._pool.allow_sharing():
                 await self._refresh(0.0)
         except ClosedError:
             return None

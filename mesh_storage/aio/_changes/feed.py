@@ -21,6 +21,7 @@ from mesh_storage._changes.ending import Ending
 from mesh_storage._changes.sql import ChangeQuery
 from mesh_storage._postgres.channels import Channels
 from mesh_storage._postgres.statement import Row
+from mesh_storage._postgres.tenancy import TenantBinding
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._util import clock
 from mesh_storage._util.fork_safety import Process
@@ -57,7 +58,9 @@ class Reading(NamedTuple):
 class AsyncFollower(AsyncSignal):
     """The position of one watch, which the driver may advance while the watch waits, and its signal."""
 
-    def __init__(self, reader: AsyncChangeReader, cursor: Cursor | None, ending: Ending) -> None:
+    def __init__(
+        self, reader: AsyncChangeReader, cursor: Cursor | None, ending: Ending, binding: TenantBinding | None
+    ) -> None:
         self.reader = reader
         self.cursor = cursor
         """The cursor from which the next query resumes. If it is None, the query reads all current entries."""
@@ -70,6 +73,7 @@ class AsyncFollower(AsyncSignal):
         """The feed's latest wake when the last query for this watch began."""
         self.had_changes = False
         self.ending = ending
+        self._binding = binding
 
     @asynccontextmanager
     async def begin(
@@ -79,6 +83,8 @@ class AsyncFollower(AsyncSignal):
 
         The query is aborted when the watch should end, or when the server has sent nothing for `patience` seconds.
         """
+        if self._binding is not None:
+            options = options._replace(tenant=self._binding.tenant)
         async with await pool.acquire(options) as transaction:
             connection = transaction.connection
             with connection.aborting_if(lambda silence: silence > patience or self.ending.is_due()):
@@ -212,7 +218,7 @@ class AsyncFeed:
             await asyncio.sleep(min(pause, _LONGEST_PAUSE_S))  # Further notifications would only interrupt a wait.
             return 0.0
         self._pacing.note_query()
-        if len(outdated) > 1 and self._pool.listeners.are_shareable():
+        if len(outdated) > 1 and self._pool.tenancy is None and self._pool.listeners.are_shareable():
             try:
                 await self._read_for(driver, outdated, wake)
             except WaitersBusyError:

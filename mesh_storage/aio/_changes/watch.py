@@ -10,6 +10,7 @@ from mesh_storage._changes.sql import LARGEST_WHOLE, ChangeQuery
 from mesh_storage._changes.types import Batch, Watchable, name_of
 from mesh_storage._kv.timing import CampaignStoppedError
 from mesh_storage._postgres.channels import choose_watch_channels
+from mesh_storage._postgres.tenancy import TenantBinding
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import Outage, is_unavailable_or_timed_out, track_watch
 from mesh_storage._queue.handlers import Stop, check_stop
@@ -58,7 +59,8 @@ class AsyncWatch:
         self._pool = pool
         self._reader = AsyncChangeReader(aggregates, prefix, for_mirror=for_mirror)
         self._ending = Ending(check_stop(stop), lambda: pool.closed)
-        self.follower = AsyncFollower(self._reader, decode("after", after), self._ending)
+        self._binding = pool.tenancy and TenantBinding(pool.tenancy, "mirror" if for_mirror else "watch")
+        self.follower = AsyncFollower(self._reader, decode("after", after), self._ending, self._binding)
         self.interval = check_seconds("poll", poll, MAX_POLL_S)
         self._feed: AsyncFeed | None = None
         self._timeout = _SHORTEST_TIMEOUT_S
@@ -142,6 +144,9 @@ class AsyncWatch:
 
     async def read(self, spool: Spool) -> Reading:
         """Write the changes since the cursor to an empty spool, from which `parts` reads them."""
+        if self._binding is not None:
+            self._binding.check()
+            self._binding.mark_used()
         follower = self.follower
         received, follower.received = follower.received, None
         follower.is_woken = False
@@ -202,6 +207,8 @@ class AsyncWatch:
 
     async def _may_continue(self) -> bool:
         """Return False after a stop request, and raise `ConflictError` if a lease was lost."""
+        if self._binding is not None:
+            self._binding.check()
         if not self._ending.is_due():
             return True
         await yield_to_leader(*self._ending.leases)

@@ -36,6 +36,12 @@ async def call_work[**P, T](work: Callable[P, Awaitable[T]], *args: P.args, **kw
     return await working
 
 
+async def call_for_result[T](function: Callable[[], Awaitable[T] | T]) -> T:
+    """Call a function, and await its result if that is awaitable."""
+    result = function()
+    return await result if inspect.isawaitable(result) else result
+
+
 async def call_handler[**P, T](handle: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a delivery handler. If the handler awaits a cancelled future, report that as an ordinary handler error."""
     task = asyncio.current_task()

@@ -15,11 +15,13 @@ from sqlalchemy.orm import Session
 from mesh_storage._adapters.sqlalchemy import await_, greenlet_spawn
 from mesh_storage._postgres.connect.client_timeouts import GRACE_S
 from mesh_storage._util import clock
+from mesh_storage._util.contexts import await_in_context
 
 _TICK_S = 0.01
 IS_CANCELLABLE = True
 """Whether a caller can be cancelled, as a task can and a thread cannot."""
 
+run_in_context = await_in_context
 running_loop = asyncio.get_running_loop
 current_owner: Callable[[], object] = asyncio.current_task
 """Returns the identity of the running task."""
@@ -141,11 +143,6 @@ async def uninterrupted[*Ts, T](owner: object, work: Callable[[*Ts], Coroutine[A
     except asyncio.CancelledError:
         asyncio.get_running_loop().call_later(GRACE_S, task.cancel)
         raise
-
-
-async def run_in_context[*Ts, T](context: Context, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
-    """Await `work` with a copy of other context variables, such as those that select a tenant."""
-    return await asyncio.create_task(work(*args), context=context.copy())
 
 
 async def run_gracefully[T](work: Callable[[], Coroutine[Any, Any, T]], ending: Callable[[], None]) -> T:

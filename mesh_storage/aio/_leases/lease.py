@@ -17,6 +17,7 @@ from mesh_storage._postgres.channels import LEASES
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage._postgres.transaction.options import Fence, TransactionOptions
 from mesh_storage._postgres.transaction.retry import is_unavailable_or_timed_out
+from mesh_storage._postgres.transaction.tenants import Tenant
 from mesh_storage._util.arguments import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage._util.clock import now
 from mesh_storage._util.fork_safety import Process
@@ -83,6 +84,7 @@ class AsyncLease:
         """The term's `renewed_at` when the next renewal was scheduled. The group may have renewed it since."""
         self._context = Context()
         """The context variables at the acquisition, which may select the lease's tenant."""
+        self._owner: Tenant | None = None
         self._own_entry: _Entry | None = None if predecessor is None else predecessor._own_entry  # noqa: SLF001
         """The last entry that this candidate has written. An outage may have kept it from releasing that entry."""
 
@@ -149,13 +151,14 @@ class AsyncLease:
         async def is_held() -> bool:
             return await run_in_context(self._context, self._is_held, term)
 
-        return Fence(self._name, term.token, term.note_refused_commit, is_held)
+        return Fence(self._name, term.token, term.note_refused_commit, is_held, owner=self._owner)
 
     async def __aenter__(self) -> Self:
         """Acquire the lease and start renewing it in the background."""
         if self._renewal is not None:
             raise MeshStorageError("this lease is already acquired; call lease() again for another one")
         self._context = copy_context()
+        self._owner = self._pool.tenancy and self._pool.tenancy.read_owner()
         try:
             with closing(AsyncNotifications(self._pool)) as releases:
                 await self._wait_and_acquire(releases)
@@ -292,7 +295,9 @@ class AsyncLease:
             raise StorageTimeoutError("the lease expired before the server responded", retryable=True)
         self._term = term
         self._seen_renewal = term.renewed_at
-        group: AsyncRenewalGroup = self._pool.renewal_groups.setdefault(self._ttl, AsyncRenewalGroup(self._ttl))
+        group: AsyncRenewalGroup = self._pool.renewal_groups.setdefault(
+            (self._ttl, self._owner), AsyncRenewalGroup(self._ttl)
+        )
         group.add(term)
         self._group = group
         self._renewal = AsyncPeriodicTask(WeakMethod(self._renew), self._pause(term))
@@ -424,4 +429,4 @@ class AsyncLease:
     ) -> AsyncUnitOfWorkContext:
         """Return a unit of work for one step of an attempt to acquire the lease, which already has its turn."""
         options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit, overflow=True)
-        return AsyncUnitOfWorkContext(self._storage, self._pool, options)
+        return AsyncUnitOfWorkContext(self._storage, self._pool, self._pool.assign_owner(options))

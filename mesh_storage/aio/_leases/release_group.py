@@ -20,7 +20,7 @@ class _Release:
 
 
 class AsyncReleaseGroup:
-    """The pending releases of one storage's leases that have the same TTL. The first to get a turn sends all."""
+    """The pending releases of one storage's leases with the same TTL and tenant. The first in turn sends all."""
 
     def __init__(self) -> None:
         self._pending: set[_Release] = set()

@@ -17,7 +17,7 @@ _EARLIEST_RENEWAL = 1 / 6
 
 
 class AsyncRenewalGroup:
-    """The leases of one storage that have the same TTL. The first one that is due renews the others too."""
+    """The leases of one storage with the same TTL and tenant. The first one that is due renews the others too."""
 
     def __init__(self, ttl: timedelta) -> None:
         self._ttl = ttl

@@ -20,7 +20,7 @@ async def begin_request(
     assert options.timeout is not None, "a request must not keep its turn indefinitely"
     turn = take_urgent_turn(pool, options.timeout) if kind == "renewals" else pool.limit_waiters(kind, PATIENCE_S)
     async with turn:
-        context = AsyncUnitOfWorkContext(storage, pool, options._replace(overflow=True))
+        context = AsyncUnitOfWorkContext(storage, pool, pool.assign_owner(options._replace(overflow=True)))
         async with context as uow:
             yield uow, context.transaction
 

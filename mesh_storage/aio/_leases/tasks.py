@@ -3,29 +3,34 @@
 import logging
 import os
 import socket
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from typing import Self
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
+from typing import Any, Self
 from weakref import WeakMethod
 
 from mesh_storage._kv.timing import LEASE_PREFIX, MAX_NAME_LENGTH, SCHEDULE_PREFIX, UPTIME_PREFIX, TaskSchedule
 from mesh_storage._mapping import validation
+from mesh_storage._postgres.connect.client_timeouts import check_open
 from mesh_storage._postgres.statement import Statement
+from mesh_storage._postgres.tenancy import Tenancy
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import LogThrottle, track_task
+from mesh_storage._postgres.transaction.tenants import TenantName, to_tenant_name
 from mesh_storage._queue.handlers import Stop, choose_stop
 from mesh_storage._util.arguments import YEAR_S, Duration, check_arguments, check_done, check_seconds
 from mesh_storage._util.tracebacks import find_own_message, find_raise_location, is_from_application
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep
-from mesh_storage.aio._concurrency.callbacks import call_handler, call_work, check_work
-from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_gracefully
+from mesh_storage.aio._concurrency.callbacks import call_for_result, call_handler, call_work, check_work
+from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_gracefully, run_in_context
 from mesh_storage.aio._leases.lease import AsyncLease
 from mesh_storage.aio._leases.locking_transactions import END_PREDECESSORS, AsyncTaskTransaction
 from mesh_storage.aio._leases.requests import begin_request
 from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.tenants import acting_as
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.aio._unit_of_work_context import AsyncLazyUnitOfWorkContext
+from mesh_storage.aio._unit_of_work_context import AsyncLazyUnitOfWorkContext, finish_handler
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError
 
@@ -67,6 +72,7 @@ class AsyncTaskLoop:
         name: str,
         interval: Duration,
         grace: Duration | None,
+        tenants: Callable[[], Awaitable[Iterable[TenantName]]] | None,
         stop: Stop | None,
     ) -> None:
         self._storage = storage
@@ -81,6 +87,12 @@ class AsyncTaskLoop:
         check_work("work", work)
         check_arguments("work", work, "uow")
         self._work = work
+        if tenants is not None:
+            check_work("tenants", tenants)
+            check_arguments("tenants", tenants)
+            if pool.tenancy is None:
+                raise InvalidInputError("tenants needs a storage that was opened with tenant=", field="tenants")
+        self._tenants = tenants
         self._stop = choose_stop(stop)
         self._has_ended = False
         self._outage = track_task(self._name)
@@ -137,20 +149,31 @@ class AsyncTaskLoop:
         return 0.0
 
     async def _run_once(self, lease: AsyncLease, schedule: TaskSchedule, version: int, started: float) -> None:
-        context = _RunContext(self._storage, self._pool, TransactionOptions(fence=lease.fence(self._storage)))
-        context.handler = self._work
+        options = TransactionOptions(fence=lease.fence(self._storage))
+
+        async def record_success(uow: AsyncUnitOfWork, transaction: AsyncTransaction) -> None:
+            following = schedule.note_success(self._interval, started, await _read_clock(transaction))
+            async with acting_as(transaction, self._pool.assign_owner(options).tenant):
+                await uow.state.put(self._key, following.encode())
+
+        async def run() -> None:
+            context = self._create_context(options)
+            async with context as uow:
+                variables = copy_context()  # The schedule belongs to the task's tenant, whichever one the work selects.
+                if self._tenants is None:
+                    await self._call_work(uow, context.transaction)
+                await run_in_context(variables, record_success, uow, context.transaction)
+
         # A timer also reports a run that never ends.
         timer = AsyncPeriodicTask(WeakMethod(self._log_slow_run), self._slow_s)
         try:
-            async with context as uow:
-                context.transaction.commits.restrict("not by the session")
-                check_done("work", await call_handler(call_work, self._work, uow))
-                following = schedule.note_success(self._interval, started, await _read_clock(context.transaction))
-                await uow.state.put(self._key, following.encode())
+            if self._tenants is not None and self._pool.tenancy is not None:
+                await self._run_for_tenants(lease, options, self._pool.tenancy, self._tenants)
+            await run_in_context(copy_context(), run)
         except Exception as error:
-            if isinstance(error, InvalidInputError) and error.field == "work" and not is_from_application(error):
-                raise  # The function is of the wrong kind, so no run could succeed.
-            self._log_failure(error, schedule.failures + 1)
+            if _is_of_wrong_kind(error):
+                raise
+            self._log_failure(error, f", attempt {schedule.failures + 1}", attempts=schedule.failures + 1)
             # The error's text may contain a secret, and the shared state is widely readable.
             reason = f"{type(error).__name__} at {find_raise_location(error)}"
             *_, now = await self._read_schedule()
@@ -158,6 +181,39 @@ class AsyncTaskLoop:
             await self._write_schedule(schedule.note_failure(self._interval, now, reason), version)
         finally:
             await timer.stop()
+
+    def _create_context(self, options: TransactionOptions) -> _RunContext:
+        context = _RunContext(self._storage, self._pool, options)
+        context.handler = self._work
+        return context
+
+    async def _call_work(self, uow: AsyncUnitOfWork, transaction: AsyncTransaction) -> None:
+        transaction.commits.restrict("not by the session")
+        check_done("work", await call_handler(call_work, self._work, uow))
+        await finish_handler(transaction)
+
+    async def _run_for_tenants(
+        self, lease: AsyncLease, options: TransactionOptions, tenancy: Tenancy, list_tenants: Callable[[], Any]
+    ) -> None:
+        """Call the work as each tenant. A retry of the whole run would affect the others, so a failure is only logged."""
+
+        async def run_as(tenant: object) -> None:
+            if not to_tenant_name(tenant):
+                raise InvalidInputError("tenants has returned an empty name", field="tenant")
+            with tenancy.select(tenant):
+                context = self._create_context(options)
+                async with context as uow:
+                    await self._call_work(uow, context.transaction)
+
+        for tenant in await run_in_context(copy_context(), _list_tenants, tenancy, list_tenants):
+            check_open(closed=self._pool.closed)
+            lease.term.raise_if_lost()
+            try:
+                await run_in_context(copy_context(), run_as, tenant)
+            except Exception as error:
+                if _is_of_wrong_kind(error):
+                    raise
+                self._log_failure(error, f" for tenant {tenant!r}", tenant=str(tenant))
 
     async def _read_schedule(self) -> tuple[TaskSchedule, int, float]:
         """Return the schedule, its row version and the database's time. A new task is due, and has the version 0."""
@@ -215,25 +271,41 @@ class AsyncTaskLoop:
                 extra={"event": "task", "task": self._name, "duration_s": self._slow_s},
             )
 
-    def _log_failure(self, error: Exception, attempts: int) -> None:
+    def _log_failure(self, error: Exception, occasion: str, **fields: object) -> None:
         raised_at = find_raise_location(error)
         message = find_own_message(error)
         logger.warning(
-            "task %r failed, attempt %d: %s, raised at %s%s",
+            "task %r failed%s: %s, raised at %s%s",
             self._name,
-            attempts,
+            occasion,
             type(error).__name__,
             raised_at,
             "" if message is None else f" ({message})",
             extra={
                 "event": "task",
                 "task": self._name,
-                "attempts": attempts,
+                **fields,
                 "error": type(error).__name__,
                 "raised_at": raised_at,
             },
         )
         logger.debug("task failed", exc_info=error)
+
+
+def _is_of_wrong_kind(error: Exception) -> bool:
+    """Return whether an error says that a function of the task is of the wrong kind, so that no run could succeed."""
+    return (
+        isinstance(error, InvalidInputError) and error.field in ("work", "tenants") and not is_from_application(error)
+    )
+
+
+async def _list_tenants(tenancy: Tenancy, list_tenants: Callable[[], Any]) -> list[object]:
+    """Call the application's function outside a tenant, and return its tenants without repetitions."""
+    with tenancy.select(None) if tenancy.read().name else nullcontext():
+        tenants: Any = await call_handler(call_for_result, list_tenants)
+        if isinstance(tenants, (str, bytes)) or not hasattr(tenants, "__iter__"):
+            raise InvalidInputError(f"tenants must return a list, not {type(tenants).__name__}", field="tenants")
+        return [*dict.fromkeys(tenants)]
 
 
 async def _read_clock(transaction: AsyncTransaction) -> float:

@@ -27,9 +27,11 @@ from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import IN_FAILED_TRANSACTION, NOT_SUPPORTED, translate
 from mesh_storage._postgres.notifier import Notifier
 from mesh_storage._postgres.observers import PoolObserver
+from mesh_storage._postgres.tenancy import Tenancy
 from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, classify_error, failed_before
 from mesh_storage._postgres.transaction.options import Fence, TransactionOptions, build_begin
 from mesh_storage._postgres.transaction.states import AUTOCOMMIT, PIPELINED, WITH_CHECKOUT, WITH_EVENTS, BeginMode
+from mesh_storage._postgres.transaction.tenants import Tenant
 from mesh_storage._util.clock import now
 from mesh_storage.aio._citus.worker_monitor import AsyncWorkerMonitor
 from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
@@ -48,6 +50,7 @@ _LIMITS = b"""
 """
 """Reads the session's two transaction timeout settings in milliseconds, where 0 means no timeout. `transaction_timeout`
 is NULL before PostgreSQL 17."""
+_PROPAGATE = b"SET LOCAL citus.propagate_set_commands = 'local'"
 _CALLER_GRACE_MS = 1000
 _MAX_TIMEOUT_MS = 2**31 - 1
 """The largest timeout that PostgreSQL accepts, which is about 24 days (a 32-bit number of milliseconds)."""
@@ -135,6 +138,7 @@ class AsyncLender[TransactionT](Protocol):
     offline_engine: OfflineEngine
     sessions: SessionFactory
     listeners: ListenerTracker
+    tenancy: Tenancy | None
     pooler: Pooler | None
     notifier: Notifier | None
     last_commit: object
@@ -149,6 +153,8 @@ class AsyncLender[TransactionT](Protocol):
     ) -> TransactionT: ...
 
     async def release(self, transaction: TransactionT) -> None: ...
+
+    def allow_sharing(self) -> bool: ...
 
     def retire_connections(self) -> None: ...
 
@@ -200,6 +206,17 @@ class AsyncCheckout[TransactionT]:
         assert self.connection is NO_CONNECTION, "a checkout has one connection"
         self.connection = connection
 
+    def select_tenant(self, tenant: Tenant) -> None:
+        self.options = self.options._replace(tenant=tenant)
+
+    def prepare_for_tenant(self) -> None:
+        """Require BEGIN on Citus, whose workers get a setting only inside a transaction block."""
+        if self._has_tenant_on_citus():
+            self.require_begin()
+
+    def _has_tenant_on_citus(self) -> bool:
+        return self.pool.tenancy is not None and self.pool.tenancy.policies.has_citus
+
     def report_loan(self, observer: PoolObserver, requested_at: float) -> None:
         self.lent_at = observer.lent(requested_at)
 
@@ -224,8 +241,8 @@ class AsyncCheckout[TransactionT]:
         self.begin_mode = max(self.begin_mode, mode)
 
     def omit_begin(self) -> None:
-        """Use autocommit mode, unless a listener or a pooler needs the BEGIN."""
-        if self.begin_mode is PIPELINED and self.pool.pooler is None:
+        """Use autocommit mode, unless a listener, a pooler or Citus needs the BEGIN."""
+        if self.begin_mode is PIPELINED and self.pool.pooler is None and not self._has_tenant_on_citus():
             self.begin_mode = AUTOCOMMIT
 
     def omit_snapshot(self) -> None:
@@ -274,23 +291,31 @@ class AsyncCheckout[TransactionT]:
         statements = self._build_begin()
         if pooler is not None or self.connection.deadline is not None:
             statements += await local_settings(self.connection, pooler)
-        if pooler is None:
+        if pooler is None and (self.options.tenant is None or not self._has_tenant_on_citus()):
             return statements
-        await begin_through(pooler, self.connection, statements)
+        await self._begin_now(statements)
         return ()
+
+    async def _begin_now(self, statements: tuple[bytes, ...]) -> None:
+        tenant = self.options.tenant
+        # Citus passes the whole string that has a SET LOCAL on to its workers, so that command has to travel alone.
+        alone = tenant.in_block if tenant is not None and self._has_tenant_on_citus() else None
+        if alone is not None:
+            statements = (*(sql for sql in statements if sql not in (_PROPAGATE, alone)), _PROPAGATE)
+        if self.pool.pooler is None:
+            await self.connection.command(b"; ".join(statements))
+        else:
+            await begin_through(self.pool.pooler, self.connection, statements)
+        if alone is not None:
+            await self.connection.command(alone)
 
     async def begin_with_events(self) -> None:
         """Begin the transaction on the server and in SQLAlchemy, whose listeners may then execute SQL in it."""
         connection = self.connection
-        pooler = self.pool.pooler
         if self.begin_mode is WITH_CHECKOUT and connection.pgconn.transaction_status == IDLE:
             await call_sqlalchemy(connection.events.check_out_again, await self.build_begin_sql())
         if connection.pgconn.transaction_status == IDLE:
-            begin = await self.build_begin_sql()
-            if pooler is None:
-                await connection.command(begin)
-            else:
-                await begin_through(pooler, connection, (begin,))
+            await self._begin_now(self._build_begin() + await local_settings(connection, self.pool.pooler))
         if not connection.sqlalchemy.in_transaction():
             await call_sqlalchemy(connection.events.begin)
 
@@ -302,6 +327,8 @@ class AsyncCheckout[TransactionT]:
         begin = build_begin(options.isolation, read_only=options.read_only)
         if options.tenant is None:
             return begin
+        if self._has_tenant_on_citus():
+            return (*begin, _PROPAGATE, options.tenant.in_block)
         return (*begin, options.tenant.in_block)
 
     async def share(self, begin: Callable[[], Awaitable[None]]) -> sqlalchemy.Connection:

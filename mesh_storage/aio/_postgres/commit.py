@@ -195,7 +195,11 @@ async def _send_commit(transaction: AsyncTransaction, token: CommitToken | None,
     begin: tuple[bytes, ...] = ()
     if (fence := checkout.options.fence) is not None:  # The lease is checked even if no statement has run.
         begin = await transaction.begin_commands()
-        sql = fence.check + b"; " + sql
+        own = checkout.options.tenant
+        if fence.owner is None or own is None:
+            sql = fence.check + b"; " + sql
+        else:  # The deferred triggers, which the COMMIT fires, must run as the transaction's own tenant again.
+            sql = b"; ".join((fence.owner.in_pipeline, fence.check, own.in_pipeline, sql))
     elif connection.pgconn.transaction_status == IDLE:
         return
     if token is not None:

@@ -87,8 +87,9 @@ class AsyncReplicas:
         self._in_order = server.replicas_in_order
         settings = replica_settings(settings)
         observer = primary.observer
+        create_pool = partial(AsyncPool, tenant=primary.tenancy and primary.tenancy.variable)
         self.all = [
-            AsyncReplica(AsyncPool(settings, replica, observer and observer.of_replica(replica), primary.sessions))
+            AsyncReplica(create_pool(settings, replica, observer and observer.of_replica(replica), primary.sessions))
             for replica in server.replicas
         ]
         self._records = defaultdict[Reason, LogThrottle](LogThrottle)

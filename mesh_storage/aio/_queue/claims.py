@@ -242,7 +242,7 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
     def _get_marks(self) -> scan_hints.LowWaterMarks:
         """Return the connection's low-water marks, or new ones if another tenant may have moved them."""
         # A session can select a tenant too, with SET LOCAL or in an `after_begin` listener.
-        if not self._transaction.connection.has_session_state and self._transaction.pool.listeners.allow_sharing():
+        if not self._transaction.connection.has_session_state and self._transaction.pool.allow_sharing():
             return scan_hints.low_water_marks(self._transaction.connection)
         return scan_hints.LowWaterMarks()
 

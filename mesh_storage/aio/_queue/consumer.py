@@ -4,6 +4,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from contextvars import copy_context
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -37,14 +38,14 @@ from mesh_storage._util import clock
 from mesh_storage._util.arguments import check_done
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, AsyncNotifications, AsyncWaiter, interruptible_sleep
 from mesh_storage.aio._concurrency.callbacks import call_handler
-from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_gracefully
+from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_gracefully, run_in_context
 from mesh_storage.aio._leases.locking_transactions import AsyncHandlerTransaction
 from mesh_storage.aio._leases.requests import take_urgent_turn
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._queue.consumer_queue import AsyncConsumerQueue
 from mesh_storage.aio._queue.consumer_routing import AsyncConsumerRouting
-from mesh_storage.aio._unit_of_work_context import AsyncLazyUnitOfWorkContext, AsyncUnitOfWorkContext
+from mesh_storage.aio._unit_of_work_context import AsyncLazyUnitOfWorkContext, AsyncUnitOfWorkContext, finish_handler
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, SerializationError
 
@@ -262,16 +263,15 @@ class AsyncConsumer:
         kind = self._handler_context if self._pool.server.isolation is None else _SnapshotContext
         while True:
             context = self._create_context(_HANDLING, kind)
-            started = False
             try:
                 # The attempt is committed before the handler starts, so that it counts even if the process crashes.
                 needs_counting = not call.is_counted and not call.is_batch
                 if needs_counting and not await self._count_attempt(call):
                     return []  # Another worker has claimed the delivery.
-                async with self._routing.watch(context, first.receiver), context as uow:
-                    started = True
-                    is_next_counted = await self._call_and_ack(uow, context.transaction, call, following)
+                # A variable that the handler sets, such as the tenant, applies to its commit, but no longer.
+                is_next_counted = await run_in_context(copy_context(), self._handle_in, context, call, following)
             except Exception as error:
+                started = hasattr(context, "transaction")
                 if started and context.transaction.commits.refusal is not None:
                     # The handler has tried to commit. It would do so for every delivery, so stop the consumer instead
                     # of using up their attempts.
@@ -312,13 +312,19 @@ class AsyncConsumer:
         )
         return call.is_counted
 
-    async def _call_and_ack(
-        self, uow: AsyncUnitOfWork, transaction: AsyncTransaction, call: HandlerCall, following: HandlerCall | None
+    async def _handle_in(
+        self, context: AsyncUnitOfWorkContext, call: HandlerCall, following: HandlerCall | None
     ) -> bool:
-        """Call the handler, and acknowledge the deliveries that it has not settled.
+        """Call the handler in its unit of work, and acknowledge the deliveries that it has not settled.
 
         Returns True if the acknowledgment also counted the attempt of the next call, `following`.
         """
+        async with self._routing.watch(context, call.deliveries[0].receiver), context as uow:
+            variables = copy_context()  # A listener must select the consumer's tenant for the acknowledgment.
+            await self._call_handler(uow, context.transaction, call)
+            return await run_in_context(variables, self._acknowledge, uow, context.transaction, call, following)
+
+    async def _call_handler(self, uow: AsyncUnitOfWork, transaction: AsyncTransaction, call: HandlerCall) -> None:
         if isinstance(transaction, AsyncHandlerTransaction):
             transaction.lock_at_begin(call)
         call.unsettled = {identify_lease(delivery): delivery for delivery in call.deliveries}
@@ -332,6 +338,12 @@ class AsyncConsumer:
         if call.retried is not None:
             call.retried.check(transaction.objects)
         del CURRENT_CALL[transaction]
+        if transaction.session is not None or transaction.binding is not None:
+            await finish_handler(transaction)
+
+    async def _acknowledge(
+        self, uow: AsyncUnitOfWork, transaction: AsyncTransaction, call: HandlerCall, following: HandlerCall | None
+    ) -> bool:
         if transaction.options.has_snapshot:
             following = None  # Its lease may have been extended since the snapshot.
             if transaction.is_reusable():

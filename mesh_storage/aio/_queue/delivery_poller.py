@@ -115,6 +115,12 @@ class AsyncDeliveryPoller:
         """
         return len(self._in_flight.callers) > _CROWD and not self._pool.listeners.allow_sharing()
 
+    def needs_probe(self, scope: CallerScope) -> bool:
+        """Return whether a caller has to find out which table it uses, because the hint may see another one."""
+        return (
+            scope.table is None and self._query.is_known and (not self._query.is_only_table or self._has_private_polls)
+        )
+
     def find_query(self, receivers: tuple[str, ...]) -> AsyncDueQuery:
         """Return the query whose outcome applies to a wait. A permanent error wins, and then the latest success."""
         placement = self._placement
@@ -192,13 +198,13 @@ class AsyncDeliveryPoller:
                 self._lock.release()
 
     def _create_query(self) -> AsyncDueQuery:
-        if self._pool.listeners.allow_sharing():
+        if self._pool.allow_sharing():
             return AsyncDueQuery(self._pool, self._lock, self._waiters)
         return AsyncDueQuery(self._pool.without_listeners(), self._lock, self._waiters, checksums=ChecksumIndex())
 
     def _must_stop(self) -> bool:
         """Return whether to wake all callers. If the listeners have changed, they start another kind of query."""
-        has_right_query = self._pool.listeners.allow_sharing() == (self._query.checksums is None)
+        has_right_query = self._pool.allow_sharing() == (self._query.checksums is None)
         return self._in_flight.is_closing or self.has_ended or not has_right_query
 
     def _defer_if_unseen(self, waiter: AsyncWaitingClaim) -> None:

@@ -64,10 +64,6 @@ class _ClaimCall(AsyncCall):
         self.claimed_separately = await uow.messages.claim(
             receiver, limit=limit, lease=lease, max_attempts=max_attempts
         )
-        if scope is not None and scope.is_expecting and not self.claimed_separately:
-            # The hint has announced a delivery that this caller did not get. It may be another tenant's and stay due,
-            # so the poller now wakes this call only within the budget.
-            scope.misled_at = scope.misled_at or now()
         return self.claimed_separately
 
     def list_leased(self) -> list[Delivery]:
@@ -98,6 +94,8 @@ async def claim_once(
     call.is_long_poll = is_long_poll
     call.claimed_separately = []
     call.scope = scope
+    if scope is not None and executor.shared.poller.needs_probe(scope):
+        call.item = None  # A batch would not probe.
     try:
         return await executor.run(storage, None, call)
     except BaseException as error:  # A signal handler may raise any exception.
@@ -127,8 +125,8 @@ async def release(shared: AsyncSharedState, deliveries: list[Delivery]) -> None:
     if not deliveries:
         return
     own = [*deliveries]
-    # A shutdown cancels whole batches of claims. Under a listener, however, each caller may see different rows.
-    may_share = shared.pool.listeners.allow_sharing() and not shared.pool.is_distributed
+    # A shutdown cancels whole batches of claims. With tenants, however, each caller may see different rows.
+    may_share = shared.pool.allow_sharing() and not shared.pool.is_distributed
     if may_share:
         shared.unreleased.append(own)
     if await shared.releases.acquire(_RELEASE_S):
@@ -184,7 +182,9 @@ async def long_poll(  # noqa: C901, PLR0912, PLR0915 - a helper coroutine would 
     if poller.has_ended or shared.in_flight.is_closing:
         await asyncio.sleep(_SHUTDOWN_PAUSE_S)
     shared.pool.check_caller()
-    must_claim_first = seconds < _SHORT_WAIT_S or executor.options.replica
+    tenancy = shared.pool.tenancy
+    # Without a tenant, the claim raises if the queue is isolated.
+    must_claim_first = seconds < _SHORT_WAIT_S or executor.options.replica or (tenancy and not tenancy.read().name)
     # Clients usually poll again as soon as a wait ends. Such a call only continues to wait.
     may_be_due = must_claim_first or not (poller.was_idle(receivers) or poller.is_crowded())
     scope: CallerScope | None = None
@@ -192,7 +192,7 @@ async def long_poll(  # noqa: C901, PLR0912, PLR0915 - a helper coroutine would 
     check_open(closed=shared.in_flight.is_closing)
     while not poller.has_ended:
         # The application may add or remove a listener that selects a tenant while this call waits.
-        if shared.pool.listeners.allow_sharing():
+        if shared.pool.allow_sharing():
             scope = None
         elif scope is None:
             scope = CallerScope(receivers)
@@ -204,6 +204,10 @@ async def long_poll(  # noqa: C901, PLR0912, PLR0915 - a helper coroutine would 
                     poller.mark_claim_finished(waiter)
                 if deliveries:
                     return deliveries
+                if scope is not None and scope.is_expecting:
+                    # The hint has announced a delivery that this caller did not get. It may be another tenant's and
+                    # stay due, so the poller now wakes this call only within the budget.
+                    scope.misled_at = scope.misled_at or now()
         except MeshStorageError as error:
             if not should_keep_polling(error):
                 raise

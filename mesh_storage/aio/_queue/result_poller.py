@@ -4,9 +4,11 @@ import asyncio
 import threading
 from functools import partial
 from itertools import islice
+from typing import Any
 
 from mesh_storage._postgres.channels import RESULTS
 from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.tenants import Tenant
 from mesh_storage._queue.poll_pacing import INTERVAL_S
 from mesh_storage._queue.sql.outcomes import PENDING
 from mesh_storage._util.fork_safety import renew_after_fork
@@ -15,7 +17,11 @@ from mesh_storage.aio._citus.shards import is_single_server
 from mesh_storage.aio._concurrency.primitives import start_detached
 from mesh_storage.aio._direct.call import AsyncInFlight
 from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.tenants import fetch_as_tenants
 from mesh_storage.errors import MeshStorageError
+
+type _Awaited = tuple[Tenant | None, str]
+"""The caller's tenant, if the storage has tenants, and the message id."""
 
 _OPTIONS = TransactionOptions(read_only=True, timeout=1.0)
 _AFTER_NOTIFICATION_S = 0.03
@@ -36,8 +42,8 @@ class AsyncResultPoller:
     def after_fork(self) -> None:
         """Start without waiting callers and without a background task."""
         self._lock = threading.Lock()
-        self._waiters: dict[asyncio.Event, str] = {}
-        """The message id of each caller, beginning with the caller whose turn is next."""
+        self._waiters: dict[asyncio.Event, _Awaited] = {}
+        """The message of each caller, beginning with the caller whose turn is next."""
         self._notifications: AsyncNotifications | None = None
         """The notifications of the running background task."""
 
@@ -50,9 +56,10 @@ class AsyncResultPoller:
 
     def add(self, waiter: asyncio.Event, message_id: str) -> None:
         """Register a caller before each of its waits. It must call `remove` after the last one."""
+        awaited = self._pool.tenancy and self._pool.tenancy.read(), message_id
         with self._lock:
             is_new = waiter not in self._waiters
-            self._waiters[waiter] = message_id
+            self._waiters[waiter] = awaited
             notifications = self._notifications
             if notifications is None:  # No background task is running.
                 notifications = AsyncNotifications(self._pool)
@@ -83,20 +90,30 @@ class AsyncResultPoller:
             if pending is None:
                 self._wake_in_turn()
             else:
-                for waiter, message_id in waiters.items():
-                    if message_id not in pending:
+                for waiter, awaited in waiters.items():
+                    if awaited not in pending:
                         waiter.set()
             pause = _AFTER_NOTIFICATION_S if is_notified else INTERVAL_S
             is_notified = await notifications.wait(pause, self.should_stop)
 
-    async def _find_pending(self, ids: set[str]) -> set[str] | None:
-        """Return the ids that have a pending delivery, or None if the callers have to find out themselves."""
-        if not self._pool.listeners.allow_sharing():  # A listener may select another tenant for each caller.
+    async def _find_pending(self, messages: set[_Awaited]) -> set[_Awaited] | None:
+        """Return the messages that have a pending delivery, or None if the callers have to find out themselves."""
+        tenancy = self._pool.tenancy
+        # A listener may select another tenant for each caller, and a pipeline cannot select one on Citus's workers.
+        if not self._pool.listeners.allow_sharing() or (tenancy is not None and tenancy.policies.has_citus):
             return None
+        ids: dict[Any, list[str]] = {}
+        for tenant, message_id in messages:
+            ids.setdefault(tenant, []).append(message_id)
         try:
             async with await self._pool.acquire(_OPTIONS) as transaction:
                 statement = PENDING.single_server if await is_single_server(transaction) else PENDING.distributed
-                return {message_id for (message_id,) in await transaction.fetch_all(statement, {"id": [*ids]})}
+                if tenancy is None:
+                    results = [await transaction.fetch_all(statement, {"id": ids[None]})]
+                else:
+                    steps = [(tenant, statement, {"id": own}) for tenant, own in ids.items()]
+                    results = await fetch_as_tenants(transaction, steps)
+            return {(tenant, found) for tenant, rows in zip(ids, results, strict=True) for (found,) in rows}
         except MeshStorageError:  # Each caller handles the error of its own query.
             return None
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from mesh_storage._util.arguments import check_arguments, check_function, is_function
 from mesh_storage.errors import InvalidInputError
 
-call_work = call_handler = operator.call
+call_work = call_for_result = call_handler = operator.call
 
 
 def check_work(field: str, function: object) -> None:
