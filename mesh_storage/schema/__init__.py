@@ -17,6 +17,7 @@ from mesh_storage.schema.migrations.app_env import run_migrations
 from mesh_storage.schema.repairing import repair
 from mesh_storage.schema.roles import grants
 from mesh_storage.schema.table_lookup import include_object
+from mesh_storage.schema.tenants.isolation import isolate_table, isolate_tenants
 from mesh_storage.schema.triggers.app_tables import unwatch_table, watch_table
 
 __all__ = [
@@ -31,6 +32,8 @@ __all__ = [
     "grants",
     "head",
     "include_object",
+    "isolate_table",
+    "isolate_tenants",
     "repair",
     "revisions",
     "run_migrations",

@@ -11,12 +11,6 @@ wrong type. A change log entry with an OID but no signature means that any row m
 written when the table is truncated, or when its triggers are replaced or removed.
 """
 
-import re
-from typing import Protocol
-
-import psycopg
-import sqlalchemy.exc
-
 from mesh_storage._changes.types import (
     OF_PARTITIONS,
     REPOSITORIES,
@@ -27,17 +21,10 @@ from mesh_storage._changes.types import (
     select_key_columns,
     select_table_oid,
 )
-from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, SchemaMismatchError
+from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.table_names import TABLES
+from mesh_storage.schema.do_blocks import Operations, escape_literal, execute_block
 from mesh_storage.schema.sql_helpers import literals
-
-
-class Operations(Protocol):
-    """The part of Alembic's `op` interface that this module uses."""
-
-    def execute(self, sqltext: str, /) -> None:
-        """Execute a statement, or write it to the SQL script in offline mode."""
-        ...
 
 
 def watch_table(op: Operations, table: str) -> None:
@@ -87,7 +74,7 @@ def _execute(op: Operations, table: object, lock: str, check: str, change: str) 
     statement = f"""
         DO $do$
         DECLARE
-            given text := {_literal(table)};
+            given text := {escape_literal(table)};
             relation oid := {select_table_oid("given")};
             log_change oid := to_regprocedure('mesh_log_change(oid, text, text)');
             home oid := (SELECT pronamespace FROM pg_proc WHERE oid = log_change);
@@ -129,31 +116,10 @@ def _execute(op: Operations, table: object, lock: str, check: str, change: str) 
             PERFORM set_config('search_path', path, true);
         END $do$
     """
-    try:
-        op.execute(statement)
-    except sqlalchemy.exc.DBAPIError as error:
-        driver_error = error.orig
-        if (
-            not isinstance(driver_error, psycopg.Error)
-            or driver_error.diag.source_function != "exec_stmt_raise"
-            or driver_error.sqlstate not in _ERRORS_BY_SQLSTATE
-        ):
-            raise
-        raise _ERRORS_BY_SQLSTATE[driver_error.sqlstate](driver_error.diag.message_primary) from error
-
-
-def _literal(text: str) -> str:
-    """Return an escaped SQL string literal that contains nothing SQLAlchemy could parse as a parameter or quote."""
-    return f"""E'{re.sub(r"[^A-Za-z0-9_. -]", lambda match: f"{chr(92)}U{ord(match[0]):08X}", text)}'"""
+    execute_block(op, statement)
 
 
 _LOCK_TIMEOUT = "5s"
-_ERRORS_BY_SQLSTATE: dict[str, type[MeshStorageError]] = {
-    "22023": InvalidInputError,  # invalid_parameter_value
-    "42501": ConfigurationError,  # insufficient_privilege
-    "42883": SchemaMismatchError,  # undefined_function
-}
-"""Maps the SQLSTATEs that the DO block raises explicitly to library exceptions."""
 _CHECK = f"""
     IF log_change IS NULL THEN
         RAISE undefined_function USING MESSAGE =

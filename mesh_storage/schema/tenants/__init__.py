@@ -1,0 +1,1 @@
+"""The operations with which an application's revision isolates tenants."""
