@@ -27,7 +27,7 @@ async def run_maintenance(
 ) -> Maintained:
     """Delete all outdated rows. A pass ends at its first partial step, so steady traffic cannot starve the next one."""
     tenancy = pool.tenancy
-    tenant = tenancy and tenancy.read()
+    tenant = None if tenancy is None else tenancy.read()
     if tenant is NO_TENANT:
         raise ConfigurationError(
             "no tenant is selected, but maintain deletes only one tenant's rows; call it for each tenant, for example "

@@ -231,7 +231,7 @@ def test_slow_claim_of_a_session_tenant_does_not_hide_deliveries_from_the_next(o
 
 
 def test_policy_violation_names_the_policy(storage):
-    with acting_as("red"), pytest.raises(ConfigurationError, match=r"policy rejects.*unique across tenants") as error:
+    with acting_as("red"), pytest.raises(ConfigurationError, match=r"policy rejects.*select the row's tenant") as error:
         storage.repository(Invoice).add(Invoice(id=3, tenant="blue"))
     assert "mesh-storage roles" not in str(error.value)
 

@@ -59,7 +59,9 @@ class AsyncWatch:
         self._pool = pool
         self._reader = AsyncChangeReader(aggregates, prefix, for_mirror=for_mirror)
         self._ending = Ending(check_stop(stop), lambda: pool.closed)
-        self._binding = pool.tenancy and TenantBinding(pool.tenancy, "mirror" if for_mirror else "watch")
+        self._binding = (
+            None if pool.tenancy is None else TenantBinding(pool.tenancy, "mirror" if for_mirror else "watch")
+        )
         self.follower = AsyncFollower(self._reader, decode("after", after), self._ending, self._binding)
         self.interval = check_seconds("poll", poll, MAX_POLL_S)
         self._feed: AsyncFeed | None = None

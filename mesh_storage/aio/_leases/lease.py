@@ -158,7 +158,7 @@ class AsyncLease:
         if self._renewal is not None:
             raise MeshStorageError("this lease is already acquired; call lease() again for another one")
         self._context = copy_context()
-        self._owner = self._pool.tenancy and self._pool.tenancy.read_owner()
+        self._owner = None if self._pool.tenancy is None else self._pool.tenancy.read_owner()
         try:
             with closing(AsyncNotifications(self._pool)) as releases:
                 await self._wait_and_acquire(releases)
@@ -178,7 +178,7 @@ class AsyncLease:
             return
         term.leave_block()
         if not term.process.is_inherited:  # In a forked child, the lease belongs to the parent process.
-            await uninterrupted(self, run_in_context, self._context, self._leave, term, renewal)
+            await run_in_context(self._context, uninterrupted, self, self._leave, term, renewal)
 
     async def _wait_and_acquire(self, releases: AsyncNotifications) -> None:
         end = None if self._wait is None else now() + self._wait

@@ -87,7 +87,7 @@ class AsyncReplicas:
         self._in_order = server.replicas_in_order
         settings = replica_settings(settings)
         observer = primary.observer
-        create_pool = partial(AsyncPool, tenant=primary.tenancy and primary.tenancy.variable)
+        create_pool = partial(AsyncPool, tenant=None if primary.tenancy is None else primary.tenancy.variable)
         self.all = [
             AsyncReplica(create_pool(settings, replica, observer and observer.of_replica(replica), primary.sessions))
             for replica in server.replicas

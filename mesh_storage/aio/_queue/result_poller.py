@@ -56,7 +56,8 @@ class AsyncResultPoller:
 
     def add(self, waiter: asyncio.Event, message_id: str) -> None:
         """Register a caller before each of its waits. It must call `remove` after the last one."""
-        awaited = self._pool.tenancy and self._pool.tenancy.read(), message_id
+        tenancy = self._pool.tenancy
+        awaited = (None if tenancy is None else tenancy.read()), message_id
         with self._lock:
             is_new = waiter not in self._waiters
             self._waiters[waiter] = awaited
