@@ -9,9 +9,13 @@ from mesh_storage._postgres.statement import Row, Statement
 class Batch:
     """The executions of one statement. Each has its parameter values in the order of the placeholders."""
 
-    def __init__(self, statement: Statement, parameter_sets: Sequence[Sequence[Any]]) -> None:
+    def __init__(
+        self, statement: Statement, parameter_sets: Sequence[Sequence[Any]], *, is_announced: bool = True
+    ) -> None:
         self.statement = statement
         self.parameter_sets = parameter_sets
+        self.is_announced = is_announced
+        """Whether listeners see the statement. Like BEGIN, one that only prepares for the next batch is hidden."""
         self.results: list[list[Row]] = []
         """The rows of each execution that has succeeded."""
         self.row_count = 0
@@ -20,6 +24,11 @@ class Batch:
     def add_result(self, rows: list[Row], row_count: int) -> None:
         self.results.append(rows)
         self.row_count += row_count
+
+    def add_results(self, other: Batch) -> None:
+        """Take the results of the batch that was sent instead, because a listener may have changed it."""
+        self.results += other.results
+        self.row_count += other.row_count
 
     @property
     def is_complete(self) -> bool:

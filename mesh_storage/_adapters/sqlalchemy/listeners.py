@@ -30,6 +30,8 @@ _STATEMENT_EVENTS = (
     *("before_execute", "before_cursor_execute", "do_execute"),
     *("after_cursor_execute", "after_execute", "handle_error"),
 )
+_FLUSH_ONLY_EVENTS = ("before_execute", "after_execute", "do_execute", "do_executemany")
+"""The events whose listeners get the construct of a flush's statement, or may execute it themselves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +46,10 @@ class Listeners:
     """A description of the first listener that could set per-caller state."""
     sets_state_at_checkout: bool = False
     """Whether such a listener runs when a connection is acquired."""
+    only_trace: bool = True
+    """Whether no statement listener changes a statement or executes SQL, so that they can watch a pipeline."""
+    need_flush: bool = False
+    """Whether a listener needs SQLAlchemy to execute the writes of a flush."""
 
 
 _NO_LISTENERS = Listeners(
@@ -133,6 +139,8 @@ class ListenerTracker:
             on_statement=any(map(by_event.get, _STATEMENT_EVENTS)),
             per_caller=next(iter(reasons.values()), None),
             sets_state_at_checkout="checkout" in reasons or "engine_connect" in reasons,
+            only_trace=all(_only_traces(listener) for event in _STATEMENT_EVENTS for listener in by_event[event]),
+            need_flush=any(by_event[event] for event in _FLUSH_ONLY_EVENTS),
         )
         # One assignment replaces the whole snapshot, so that threads need no lock.
         self._snapshot = (
@@ -174,6 +182,11 @@ def _queues(dispatch: Any) -> Iterator[tuple[str, deque[Listener]]]:
         if event in _STATEMENT_EVENTS or event not in _SHAREABLE_EVENTS:
             yield event, collection.parent_listeners
             yield event, collection.listeners
+
+
+def _only_traces(listener: Any) -> bool:
+    adds_comments = getattr(getattr(listener, "__self__", None), "enable_commenter", False)  # OpenTelemetry's option
+    return _name_of(listener).startswith(_OBSERVERS) and not adds_comments
 
 
 def _name_of(listener: Any) -> str:

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session, sessionmaker
 lazy from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 from mesh_storage._adapters.sqlalchemy import SESSION_EVENT_NAMES
-from mesh_storage._mapping.allowlist import ALL_CALLS, WRITES, FallbackReasons, only_delegates
+from mesh_storage._mapping.allowlist import ALL_CALLS, FLUSHES, READS, WRITES, FallbackReasons, only_delegates
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 
 type SessionClass = type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]
@@ -37,8 +37,8 @@ _FAST_OPTIONS = {"autoflush", "info"}
 
 
 SESSION_EVENTS: Mapping[str, tuple[str, ...]] = {
-    name: (WRITES,) if name in _WRITE_EVENTS else ALL_CALLS for name in SESSION_EVENT_NAMES
-}
+    name: (WRITES, FLUSHES) if name in _WRITE_EVENTS else ALL_CALLS for name in SESSION_EVENT_NAMES
+} | {"do_orm_execute": (READS, WRITES)}  # The writes of a flush do not emit this event.
 """Maps each Session event to the calls (reads or writes) that need a Session if the event has a listener."""
 
 

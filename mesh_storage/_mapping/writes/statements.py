@@ -6,7 +6,7 @@ RETURNING clause only if there is a generated value, because reading a row needs
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from itertools import repeat
 from typing import Any
 
@@ -19,7 +19,7 @@ from mesh_storage._mapping.criteria_cache import Query, compile_text
 from mesh_storage._mapping.model_info import has_canonical_form
 from mesh_storage._mapping.writes.models import PlainModel, is_fetched
 from mesh_storage._postgres import jsonb
-from mesh_storage._postgres.statement import MAX_PREPARED_ROWS, Numbered, Plan, Statement
+from mesh_storage._postgres.statement import MAX_PREPARED_ROWS, Numbered, Plan, Statement, rename_parameters
 
 MAX_INSERTED_ROWS = 1000
 MAX_INSERTED_VALUES = 32_700
@@ -41,8 +41,10 @@ def _is_json(column: sa.Column[Any]) -> bool:
 class Parameter:
     """The placeholder for one value of each row."""
 
-    def __init__(self, name: str, column: Any, attribute: str | None) -> None:
+    def __init__(self, name: str, label: str, column: Any, attribute: str | None) -> None:
         self.name = name
+        self.label = label
+        """The name that a flush gives the parameter, and that a statement listener may look up."""
         self.column = column
         self.attribute = attribute
         """The attribute that shows the value, or None if the model does not map the column."""
@@ -93,10 +95,10 @@ class RowStatement:
             return [()] * count
         return [*zip(*ordered, strict=True)]
 
-    def _create_parameter(self, kind: str, column: Any) -> Parameter:
+    def _create_parameter(self, kind: str, column: Any, prefix: str = "") -> Parameter:
         # A column's own name could be that of another parameter, or contain a character such as `%`.
         position = [*self.model.table.c.keys()].index(column.key)
-        return Parameter(internal(kind, position), column, self._attributes.get(column))
+        return Parameter(internal(kind, position), prefix + column.key, column, self._attributes.get(column))
 
     def _bind_attribute(self, column: Any) -> Any:
         self.assigned.append(self._create_parameter("value", column))
@@ -119,23 +121,33 @@ class RowStatement:
         if column in self._attributes:
             self.returned[self._attributes[column]] = reader(column.type)
 
-    def _build_row_conditions(self, *, compares_version: bool) -> list[Any]:
+    def _build_row_conditions(self, prefix: str = "", *, compares_version: bool) -> list[Any]:
         mapper = self.model.mapper
         columns: list[Any] = [*mapper.primary_key]
         if compares_version:
             columns.append(mapper.version_id_col)
-        self.conditions = [self._create_parameter("old", column) for column in columns]
+        self.conditions = [self._create_parameter("old", column, prefix) for column in columns]
         return [parameter.column == parameter.placeholder for parameter in self.conditions]
 
-    def _compile(self, element: Any, plan: Plan = Plan.FORCED) -> Statement:
+    def _render(self, element: Any) -> str:
         """Compile SQL, and keep the values of the parameters that SQL defaults have brought along."""
         kind = {"binary": False, "writes": True, "of_arrays": False, "returned": None}
-        query = Query(element, self.model.table.name, plan=self._limit_plan(plan), **kind)
+        query = Query(element, self.model.table.name, plan=Plan.FREE, **kind)
         parameters = (*self.assigned, *self.defaults, *self.conditions, self.version)
-        own = {parameter.name for parameter in parameters if parameter}
+        own = {parameter.name: parameter for parameter in parameters if parameter}
         _, values = query.bound({})
         self._constants = {name: value for name, value in values.items() if name not in own}
-        return query.statement
+        taken = {*values}
+        for parameter in own.values():
+            if parameter.label.isidentifier() and parameter.label not in taken:
+                parameter.name = parameter.label
+                taken.add(parameter.label)
+        return rename_parameters(query.statement.sql, {name: parameter.name for name, parameter in own.items()})
+
+    def _create_statement(self, sql: str, element: Any, plan: Plan = Plan.FORCED) -> Statement:
+        statement = compile_text(sql, self.model.table.name, self._limit_plan(plan))
+        statement.compile_element = cache(partial(element.compile, dialect=dialect()))
+        return statement
 
     def _limit_plan(self, plan: Plan) -> Plan:
         """Leave the plan to PostgreSQL for an application's table, whose indexes the library does not know."""
@@ -209,24 +221,30 @@ class Insert(RowStatement):
         names = ", ".join(map(quoting.format_column, values))
         returned = ", ".join(quoting.format_column(model.columns[name]) for name in self.returned)
         self._head = f"INSERT INTO {quoting.format_table(model.table)} ({names}) VALUES "
-        self._row = self._compile(sa.tuple_(*values.values())).sql.decode()
+        self._row = self._render(sa.tuple_(*values.values()))
         self._tail = f" RETURNING {returned}" if returned else ""
-        sql = self._head + self._row + self._tail
-        self.statement = compile_text(sql, model.table.name, self._limit_plan(Plan.FORCED))
+        self.statement = self._create_statement(
+            self._head + self._row + self._tail, sa.insert(model.table).values(values)
+        )
 
     @lru_cache(maxsize=64)  # noqa: B019 - the limit bounds the instances that this keeps alive
     def repeat_row(self, count: int) -> Statement:
         """Return the statement for several rows, whose parameter values follow each other."""
         single = self.statement.numbered
-        names = single.values(_ParameterNames())
         # The parts have psycopg's placeholders and escapes, which the `%` operator understands too.
         rows = (
-            self._row % {name: f"${number}" for number, name in enumerate(names, 1 + row * len(names))}
+            self._row % {name: f"${number}" for number, name in enumerate(single.names, 1 + row * len(single.names))}
             for row in range(count)
         )
         sql = self._head % {} + ", ".join(rows) + self._tail % {}
+        # Listeners see the names that SQLAlchemy gives the parameters of such a statement. NUL cannot occur in SQL.
+        template = rename_parameters(self._row.encode(), {name: f"{name}__\0" for name in single.names})
+        named_rows = [template.replace("\0", str(row)) for row in range(count)]
+        names = [f"{name}__{row}" for row in range(count) for name in single.names]
         statement = copy(self.statement)
-        statement.numbered = Numbered(sql.encode(), tuple, single.formats * count)
+        statement.sql = (self._head + ", ".join(named_rows) + self._tail).encode()
+        statement.numbered = Numbered(sql.encode(), tuple, single.formats * count, names)
+        statement.joins_rows = True
         statement.is_reused = count <= MAX_PREPARED_ROWS or count == MAX_INSERTED_ROWS  # Other counts rarely recur.
         return statement
 
@@ -240,13 +258,6 @@ def _identifies_result(key: Any) -> bool:
 
 def _has_sql_default(column: Any) -> bool:
     return column.server_default is not None or getattr(column.default, "is_clause_element", False)
-
-
-class _ParameterNames(dict[str, str]):
-    """Makes the function that selects a statement's values select their names."""
-
-    def __missing__(self, name: str) -> str:
-        return name
 
 
 class Update(RowStatement):
@@ -270,13 +281,16 @@ class Update(RowStatement):
                 self.expired.append(self._attributes[column])
             elif column.server_onupdate is not None or column is mapper.version_id_col:
                 self._add_to_returning(column)
-        conditions = self._build_row_conditions(compares_version=mapper.version_id_col is not None)
+        prefix = f"{self.model.table.fullname.replace('.', '_')}_"
+        conditions = self._build_row_conditions(prefix, compares_version=mapper.version_id_col is not None)
         update = sa.update(self.model.table).where(*conditions).values(values)
         if self.returned:
             update = update.returning(*(self.model.columns[name] for name in self.returned))
         # The check of a foreign key is planned separately, and needs the planner settings whenever that happens.
         has_checks = any(column.foreign_keys for column in values)
-        self.statement = self._compile(update, Plan.FORCED if has_checks else Plan.ONE_ROW)
+        self.statement = self._create_statement(
+            self._render(update), update, Plan.FORCED if has_checks else Plan.ONE_ROW
+        )
 
 
 class Delete(RowStatement):
@@ -285,7 +299,8 @@ class Delete(RowStatement):
     def __init__(self, plain: PlainModel, *, compares_version: bool) -> None:
         super().__init__(plain)
         conditions = self._build_row_conditions(compares_version=compares_version)
-        self.statement = self._compile(sa.delete(self.model.table).where(*conditions))
+        delete = sa.delete(self.model.table).where(*conditions)
+        self.statement = self._create_statement(self._render(delete), delete)
 
 
 compile_insert = lru_cache(_MAX_CACHED)(Insert)

@@ -1,7 +1,7 @@
 """Encode the batches of one round trip, and pair the results of libpq's pipeline with them."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from psycopg.abc import Buffer, PQGen
@@ -10,6 +10,7 @@ from psycopg.pq.abc import PGconn, PGresult
 
 from mesh_storage._postgres.adapters.large_sends import LARGE_BYTES
 from mesh_storage._postgres.adapters.prepared import Prepared, pipeline_result
+from mesh_storage._postgres.adapters.psycopg_calls import WAIT_R, Ready
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.query_plans import Commands
 
@@ -41,6 +42,7 @@ class RoundTrip:
     def add(self, batch: Batch, prepared: Prepared) -> None:
         """Encode the executions of a batch that have no result yet, until the round trip is full."""
         start = len(batch.results)
+        count_before = self.count
         end = start + _MAX_EXECUTIONS - self.count if self._is_limited else None
         part = EncodedPart(batch, prepared)
         transformer = prepared.transformer
@@ -65,8 +67,21 @@ class RoundTrip:
             if self._room <= 0:
                 break
         if executions:
+            part.span = slice(start, start + self.count - count_before)
             self.parts.append(part)
         self.is_full = self._is_limited and (self._room <= 0 or self.count == _MAX_EXECUTIONS)
+
+    def group_announced(self) -> list[list[EncodedPart]]:
+        """Return the parts that listeners see. Consecutive ones with the same statement are one `executemany`."""
+        groups: list[list[EncodedPart]] = []
+        for part in self.parts:
+            if not part.batch.is_announced:
+                continue
+            if groups and groups[-1][0].batch.statement is part.batch.statement:
+                groups[-1].append(part)
+            else:
+                groups.append([part])
+        return groups
 
 
 class EncodedPart:
@@ -77,6 +92,19 @@ class EncodedPart:
         self.prepared = prepared
         self.was_prepared = bool(prepared.names)
         self.runs: list[_Run] = []
+        self.span = slice(0)
+        """The positions of the executions in the batch."""
+        self.row_count = 0
+        self.last_result: PGresult | None = None
+        """The result that the cursor of a statement listener describes."""
+
+    def load(self, result: PGresult) -> None:
+        """Give the batch the result of the next execution."""
+        rows = self.prepared.load(result, keep=True) if result.status == _ROWS else []
+        row_count = len(rows) or result.command_tuples or 0
+        self.batch.add_result(rows, row_count)
+        self.row_count += row_count
+        self.last_result = result
 
     def choose_commands(self) -> tuple[Commands, Commands]:
         """Return the commands that apply and restore the planner settings, unless the server has cached the plans."""
@@ -90,13 +118,17 @@ class Pipeline:
     """The requests that a connection has queued. The server answers each with one result, until one of them fails."""
 
     def __init__(self, pgconn: PGconn) -> None:
-        self._pgconn = pgconn
         self._requests: list[EncodedPart | None] = []
         """The part that each request executes. It is None for a command and for the preparation of a statement."""
         self._named: list[tuple[Prepared, _Types, bytes]] = []
         """The statements that are being prepared under a name."""
         self._results: list[PGresult] = []
-        self._has_succeeded = False
+        self._reader = pipeline_result(pgconn, self._results)
+        self._is_reading = False
+        self._is_read = False
+        self._ends: dict[EncodedPart, int] = {}
+        """The number of requests up to the last one of each part."""
+        self._loaded = 0
 
     def expect_commands(self, count: int) -> None:
         self._requests += [None] * count
@@ -110,32 +142,44 @@ class Pipeline:
 
     def expect_executions(self, part: EncodedPart, count: int) -> None:
         self._requests += [part] * count
+        self._ends[part] = len(self._requests)
 
-    def read_results(self) -> PQGen[None]:
-        last, _ = yield from pipeline_result(self._pgconn, self._results)
-        self._results.append(last)
-        self._has_succeeded = last.status in (_ROWS, _DONE)
+    def read_results(self, last: EncodedPart | None, is_cancelled: Callable[[], bool]) -> PQGen[None]:
+        """Read the results, but leave the wait for those after `last` to the next call, unless the pipeline fails."""
+        end = math.inf if last is None else self._ends[last]
+        ready: Any = Ready.NONE if self._is_reading else None
+        self._is_reading = True
+        while not self._is_read:
+            try:
+                state = self._reader.send(ready)
+            except StopIteration:
+                self._is_read = True
+                return
+            if state == WAIT_R and len(self._results) >= end and self._has_no_error() and not is_cancelled():
+                return
+            ready = (yield state) or Ready.NONE
+
+    def _has_no_error(self) -> bool:
+        return self._results[-1].status in (_ROWS, _DONE)
 
     def withdraw_names(self) -> list[bytes]:
         """Forget and return the new names that an error or an interrupt may have kept from being prepared."""
-        if self._has_succeeded:
+        if self._is_read and self._has_no_error():
             return []
         for prepared, types, name in self._named:
             prepared.names.pop(types, None)
             prepared.planned.discard(name)
         return [name for _, _, name in self._named]
 
-    def load_results(self) -> tuple[PGresult, EncodedPart | None] | None:
-        """Give the batches their rows. If a request has failed, return its result and its part."""
-        for part, result in zip(self._requests, self._results, strict=False):
-            status = result.status
-            if status not in (_ROWS, _DONE):
+    def load_results(self, last: EncodedPart | None) -> tuple[PGresult, EncodedPart | None] | None:
+        """Give the batches their rows, up to those of `last`. If a request has failed, return its result and part."""
+        start = self._loaded
+        self._loaded = len(self._results) if last is None else self._ends[last]
+        # Without BEGIN, the commit follows the last request, and its error is a further result.
+        requests = [*self._requests[start : self._loaded], None]
+        for part, result in zip(requests, self._results[start : self._loaded], strict=False):
+            if result.status not in (_ROWS, _DONE):
                 return result, part
-            if part is None:
-                continue
-            if status == _ROWS:
-                rows = part.prepared.load(result)
-                part.batch.add_result(rows, len(rows))
-            else:
-                part.batch.add_result([], result.command_tuples or 0)
+            if part is not None:
+                part.load(result)
         return None

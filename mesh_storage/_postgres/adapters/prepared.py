@@ -49,7 +49,7 @@ class Prepared:
     """A statement prepared on one connection, with the adapters for its parameters and result columns."""
 
     def __init__(self, statement: Statement, context: AdaptContext, previous: Prepared | None = None) -> None:
-        self.sql, self.values, self.formats = statement.numbered
+        self.sql, self.values, self.formats, _ = statement.numbered
         self.format = int(statement.binary)
         self.is_reused = True
         """Whether the server keeps the statement under a name, for later executions."""
@@ -114,15 +114,16 @@ class Prepared:
                 result.clear()
 
 
-def pipeline_result(pgconn: PGconn, earlier: list[PGresult] | None = None) -> PQGen[tuple[PGresult, float]]:
+def pipeline_result(pgconn: PGconn, received: list[PGresult]) -> PQGen[tuple[PGresult, float]]:
     """Read all results of a pipeline, and return the first error, or the last result if there is no error.
 
-    The second return value is the number of later steps, which an error has kept from running. The results before the
-    returned one are appended to `earlier`.
+    The second return value is the number of later steps, which an error has kept from running. Each result up to the
+    returned one is appended to `received` as soon as it arrives.
     """
     yield from generators.send(pgconn)
     decisive = result = yield from generators.fetch(pgconn)
     assert decisive is not None, "a pipeline has at least one step"
+    received.append(decisive)
     skipped = 0
     while True:
         previous = result
@@ -145,8 +146,7 @@ def pipeline_result(pgconn: PGconn, earlier: list[PGresult] | None = None) -> PQ
         if decisive.status == _ERROR:
             skipped += 1
         else:
-            if earlier is not None:
-                earlier.append(decisive)
+            received.append(result)
             decisive = result
 
 
@@ -154,5 +154,5 @@ def skipping_next_sync(pgconn: PGconn, first: PQGen[tuple[PGresult, float]]) -> 
     """Return the result of `first`, and ignore the outcome of the pipeline's next transaction."""
     result = yield from first
     with suppress(psycopg.OperationalError):  # The first transaction has ended, even if the connection is lost now.
-        yield from pipeline_result(pgconn)
+        yield from pipeline_result(pgconn, [])
     return result

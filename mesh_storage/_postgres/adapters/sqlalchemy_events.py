@@ -10,16 +10,27 @@ import psycopg
 import sqlalchemy
 from psycopg.pq.abc import PGresult
 from sqlalchemy.engine import ExceptionContext, IteratorResult
+from sqlalchemy.engine.interfaces import ExecuteStyle
 from sqlalchemy.engine.result import SimpleResultMetaData
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.pool import PoolProxiedConnection, PoolResetState
 
 from mesh_storage._adapters.sqlalchemy.listeners import Listener
-from mesh_storage._postgres.statement import Parameters, Row, Statement
+from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.errors import ConfigurationError
 
-type Send = Callable[[Statement, Parameters], tuple[list[Row], PGresult | None]]
-"""Executes a statement, and returns its rows and libpq's result. A streamed query has neither."""
+
+class Executed(NamedTuple):
+    """The outcome of a statement. A streamed query has neither rows nor a result."""
+
+    rows: list[Row]
+    result: PGresult | None = None
+    row_count: int | None = None
+    """For several executions, the sum of their row counts. `result` is then that of the last one."""
+
+
+type Send = Callable[[Statement, Any], Executed]
+"""Executes a statement with one mapping of parameters, or with a list of them."""
 
 _OF_CONNECTION = ("before_execute", "before_cursor_execute", "after_cursor_execute", "after_execute")
 
@@ -32,7 +43,6 @@ def execute_with_events(
     """Execute a statement between its events, with any changes that listeners make to its SQL and parameters."""
     if connection._has_events:
         by_event = by_event | {event: [*getattr(connection.dispatch, event)] for event in _OF_CONNECTION}
-    dialect = connection.dialect
     options = connection.get_execution_options()
     sql = statement.sql.decode()
     parameters = parameters or {}
@@ -47,26 +57,45 @@ def execute_with_events(
         sql = clause.text.replace(r"\:", ":")
 
     cursor = ListenerCursor(connection, statement, send)
+    context = _create_context(connection, statement, cursor)
+    context.statement = sql
+    context.parameters = context.compiled_parameters = parameters if is_many else [parameters]
+    if statement.joins_rows:
+        context.execute_style = ExecuteStyle.INSERTMANYVALUES
+    elif is_many:
+        context.execute_style = ExecuteStyle.EXECUTEMANY
+    try:
+        for listener in by_event["before_cursor_execute"]:
+            sql, parameters = listener(connection, cursor, sql, parameters, context, context.executemany)
+        rows = cursor.execute_statement(sql, parameters, by_event["do_execute"], context)
+        for listener in by_event["after_cursor_execute"]:
+            listener(connection, cursor, sql, parameters, context, context.executemany)
+    except BaseException as error:
+        _Failure(connection.engine, error, context, sql, parameters).emit()
+        raise
+    for listener in by_event["after_execute"]:
+        listener(connection, clause, [], parameters, options, _Result(context, rows))
+    return rows
+
+
+def _create_context(connection: sqlalchemy.Connection, statement: Statement, cursor: ListenerCursor) -> Any:
+    """Return the execution context that the listeners of one statement share."""
+    dialect: Any = connection.dialect
     context = dialect.execution_ctx_cls.__new__(dialect.execution_ctx_cls)
     context.dialect = dialect
     context.root_connection = connection
     context.cursor = cursor
-    context.execution_options = options
-    context.statement = sql
-    context.parameters = parameters if is_many else [parameters]
-    context.is_text = True
-    try:
-        for listener in by_event["before_cursor_execute"]:
-            sql, parameters = listener(connection, cursor, sql, parameters, context, is_many)
-        rows = cursor.execute_statement(sql, parameters, by_event["do_execute"], context)
-    except BaseException as error:
-        _Failure(connection.engine, error, context, sql, parameters).emit()
-        raise
-    for listener in by_event["after_cursor_execute"]:
-        listener(connection, cursor, sql, parameters, context, is_many)
-    for listener in by_event["after_execute"]:
-        listener(connection, clause, [], parameters, options, _Result(context, rows))
-    return rows
+    context.execution_options = connection.get_execution_options()
+    if statement.compile_element is None:
+        context.is_text = True
+        return context
+    context.compiled = compiled = statement.compile_element()
+    context.invoked_statement = compiled.statement
+    context.is_crud = True
+    context.isinsert = compiled.isinsert
+    context.isupdate = compiled.isupdate
+    context.isdelete = compiled.isdelete
+    return context
 
 
 def _emit_connect_error(engine: sqlalchemy.Engine, error: psycopg.Error) -> None:
@@ -94,6 +123,7 @@ class ListenerCursor:
 
     _cursor: Any = None
     _result: PGresult | None = None
+    _row_count: int | None = None
     _rows: list[Row] | None = None
     _offered: tuple[str, Any] | None = None
     """The SQL and parameters that `do_execute` listeners may execute themselves."""
@@ -127,7 +157,7 @@ class ListenerCursor:
 
     def execute(self, sql: Any, parameters: Any = None, **options: Any) -> ListenerCursor:
         if self._is_offered(sql, parameters):
-            self._rows, self._result = self._send(self._statement.with_sql(sql.encode()), parameters)
+            self._rows, self._result, self._row_count = self._send(self._statement.with_sql(sql.encode()), parameters)
         else:
             self._result = None
             self._real().execute(sql, parameters, **options)
@@ -137,6 +167,8 @@ class ListenerCursor:
     def rowcount(self) -> Any:
         if self._result is None:
             return self._real().rowcount
+        if self._row_count is not None:
+            return self._row_count
         return -1 if self._result.command_tuples is None else self._result.command_tuples
 
     @property

@@ -80,7 +80,7 @@ class AsyncRowWriter[M]:
         self._transaction.objects.restore_all_on_rollback(states, are_inserted=True)
         try:
             await self._execute(writes, rows)
-        except MeshStorageError:  # As in a flush, a retry keeps the default keys of the statements that succeeded.
+        except Exception:  # As in a flush, a retry keeps the default keys of the statements that succeeded.
             self._fill([*takewhile(lambda write: write.row_count == len(write.rows), writes)])
             raise
         self._fill(writes)
@@ -238,21 +238,26 @@ class AsyncRowWriter[M]:
 
     async def _send(self, batches: Sequence[Batch], rows: Sequence[Values] = ()) -> None:
         """Execute statements. If the server rejects a value of the rows, the error names its attribute."""
-        if (error := await send_batches(self._transaction, batches)) is not None:
-            with naming_field(self._transaction, self._model, rows):
-                raise await self._transaction.record_failure(error, self._model.write_footprint) from error
+        error = await send_batches(self._transaction, batches)
+        if error is None:
+            return
+        with naming_field(self._transaction, self._model, rows):
+            failure = await self._transaction.record_failure(error, self._model.write_footprint)
+            if not isinstance(error, DRIVER_ERRORS):  # As in a flush, the caller gets a listener's own exception.
+                raise error
+            raise failure from error
 
     async def _send_writes(self, batches: Sequence[Batch], rows: Sequence[Values] = ()) -> None:
         try:
             await self._send(batches, rows)
-        except MeshStorageError:
+        except Exception:
             await self._roll_back_session()
             raise
 
     async def _execute(self, writes: Sequence[Write], rows: Sequence[Values]) -> None:
         try:
             await self._send_writes(writes, rows)
-        except MeshStorageError:  # A flush would have stopped at an earlier statement that has missed a row.
+        except Exception:  # A flush would have stopped at an earlier statement that has missed a row.
             await self._check([write for write in writes if write.is_complete])
             raise
         await self._check(writes)

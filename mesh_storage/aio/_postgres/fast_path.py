@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from mesh_storage._adapters.sqlalchemy import find_own_events
+from mesh_storage._adapters.sqlalchemy import find_own_events, has_listeners
 from mesh_storage._mapping.allowlist import WRITES, allowlist_of
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -26,13 +26,17 @@ def may_bypass_session(transaction: AsyncTransaction, model: ModelInfo[Any], cal
     return True
 
 
-def may_write_rows(transaction: AsyncTransaction, model: ModelInfo[Any]) -> bool:
-    """Return whether a pipeline may write the rows of a model. It emits no event for its statements."""
-    if transaction.is_waiting:  # A listener of the checkout or of the transaction may add a statement listener.
-        is_observed = any(transaction.pool.listeners.current().by_event.values())
+def may_write_rows(transaction: AsyncTransaction, model: ModelInfo[Any], call: str = WRITES) -> bool:
+    """Return whether precompiled statements may write the rows of a model, in a call or in a flush."""
+    listeners = transaction.pool.listeners.current()
+    if transaction.is_waiting:  # A listener of the checkout or of the transaction may add one to the `Connection`.
+        may_have_own = listeners.sets_state_at_checkout or listeners.on_transaction
     else:
-        is_observed = transaction.connection.has_statement_listeners()
+        may_have_own = has_listeners(transaction.connection.sqlalchemy)
+    if may_have_own or listeners.need_flush:
+        return False
     session: Any = transaction.session
     # An application can also reach the session through `object_session`, and listen for its flushes.
-    is_observed = is_observed or (session is not None and bool(find_own_events(session, _FLUSH_EVENTS)))
-    return not is_observed and may_bypass_session(transaction, model, WRITES)
+    if session is not None and find_own_events(session, _FLUSH_EVENTS):
+        return False
+    return may_bypass_session(transaction, model, call)

@@ -4,16 +4,28 @@ The methods are synchronous, as listeners are. Call them through `call_sqlalchem
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
 
+from psycopg.pq.abc import PGresult
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DisconnectionError
 
 from mesh_storage._adapters.sqlalchemy import events_of, has_listeners
 from mesh_storage._adapters.sqlalchemy.listeners import Listeners
-from mesh_storage._postgres.adapters.sqlalchemy_events import PoolEntry, Send, execute_with_events, forbid_reconnection
+from mesh_storage._postgres.adapters.pipeline import EncodedPart
+from mesh_storage._postgres.adapters.sqlalchemy_events import (
+    Executed,
+    PoolEntry,
+    Send,
+    execute_with_events,
+    forbid_reconnection,
+)
+from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage.aio._concurrency.primitives import call_back
 from mesh_storage.aio._postgres.deadline_connection import IDLE, AsyncDeadlineConnection
+from mesh_storage.errors import ConfigurationError
 
 logger = logging.getLogger("mesh_storage")
 
@@ -86,6 +98,42 @@ class AsyncListenerEvents:
             if not had_begun and wrapper.in_transaction() and self._connection.pgconn.transaction_status == IDLE:
                 wrapper.commit()
 
+    def execute_batch(
+        self, begin: bytes, listeners: Listeners, batch: Batch, send: Callable[[Batch], Awaitable[PGresult | None]]
+    ) -> None:
+        """Like `execute`, for the rest of a batch. `send` gets a batch with the changes that listeners have made."""
+        pending = batch.parameter_sets[len(batch.results) :]
+
+        def send_changed(statement: Statement, parameters: Any) -> Executed:
+            names = statement.numbered.names
+            named: Any = [parameters] if isinstance(parameters, Mapping) else parameters
+            if len(named) != len(pending):
+                raise ConfigurationError(
+                    "a before_cursor_execute listener has changed the number of rows in a write, whose results then "
+                    "match no objects; add or remove objects in a before_flush listener instead"
+                )
+            changed = Batch(statement, [[values[name] for name in names] for values in named])
+            try:
+                result = call_back(send(changed))
+            finally:
+                batch.add_results(changed)
+            return Executed([row for rows in changed.results for row in rows], result, changed.row_count)
+
+        self.execute(begin, listeners, batch.statement, _name_values(batch.statement, pending), send_changed)
+
+    def trace(
+        self,
+        listeners: Listeners,
+        parts: list[EncodedPart],
+        receive: Callable[[list[EncodedPart]], Awaitable[Executed]],
+    ) -> None:
+        """Let tracers watch `receive` wait for the executions of one statement, which a pipeline may have sent."""
+        statement = parts[0].batch.statement
+        parameter_sets = [values for part in parts for values in part.batch.parameter_sets[part.span]]
+        self.execute(
+            b"", listeners, statement, _name_values(statement, parameter_sets), lambda *_: call_back(receive(parts))
+        )
+
     def forget_session_state(self) -> None:
         """Record that the server session is being reset.
 
@@ -151,3 +199,10 @@ class AsyncListenerEvents:
             self.has_set_state |= connection.has_session_state
             connection.begin = usual_begin
             connection.has_session_state = had_state
+
+
+def _name_values(statement: Statement, parameter_sets: Sequence[Sequence[Any]]) -> object:
+    """Return parameters as listeners expect them: one dict, or a list of dicts for an `executemany`."""
+    names = statement.numbered.names
+    named = [dict(zip(names, values, strict=True)) for values in parameter_sets]
+    return named if len(named) > 1 else named[0]

@@ -10,7 +10,6 @@ import psycopg
 
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.statement import Parameters, Plan, Row, Statement, Step
-from mesh_storage._postgres.transaction.states import WITH_EVENTS
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 
 
@@ -39,10 +38,6 @@ async def fetch_each(
 async def fetch_together(transaction: AsyncTransaction, steps: list[Step]) -> list[list[Row]]:
     """Execute distinct writes atomically, usually in one round trip. The transaction must have no session."""
     connection = transaction.connection
-    # A pipeline emits no events, so listeners get one statement at a time.
-    if transaction.checkout.begin_mode >= WITH_EVENTS or connection.has_statement_listeners():
-        transaction.require_transaction()
-        return [await transaction.fetch_all(*step) for step in steps]
     batches = [Batch(statement, [statement.numbered.values(parameters)]) for statement, parameters in steps]
 
     async def send(before: tuple[bytes, ...]) -> list[list[Row]]:
@@ -78,6 +73,10 @@ async def _send_batches(transaction: AsyncTransaction, batches: Sequence[Batch])
                 await connection.run_batches(pending, await transaction.begin_commands())
     except psycopg.Error as error:
         return error
+    except Exception as error:
+        if not connection.has_statement_listeners():
+            raise
+        return error  # A listener has raised it, or has replaced the server's error with it.
     finally:
         for batch in batches:
             if batch.row_count and batch.statement.changes_rows:

@@ -6,7 +6,6 @@ statements only if that method declines.
 """
 
 from collections.abc import Container, Iterable, Iterator, Sequence
-from functools import partial
 from itertools import chain, takewhile
 from operator import attrgetter
 from typing import Any
@@ -21,6 +20,7 @@ from sqlalchemy.orm.exc import FlushError, StaleDataError
 from mesh_storage._adapters.sqlalchemy import events_of, is_clean, originals_of
 from mesh_storage._adapters.sqlalchemy.flush import abort_flush, list_changes
 from mesh_storage._adapters.sqlalchemy.object_state import is_edited
+from mesh_storage._mapping.allowlist import FLUSHES
 from mesh_storage._mapping.deep_copies import check_collections
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.session.conflicts import check_assigned_versions, check_flush
@@ -220,7 +220,7 @@ class AsyncFlusher:
         transaction = self._transaction
         if not session.is_active or transaction.has_failed() or transaction.options.read_only:
             return False
-        plan = plan_flush(session, partial(may_write_rows, transaction))
+        plan = plan_flush(session, lambda model: may_write_rows(transaction, model, FLUSHES))
         if plan is None:
             return False
         try:
