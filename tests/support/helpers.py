@@ -47,9 +47,14 @@ class Undo(Exception):  # noqa: N818 - not an error
     """Raised to leave a block without committing."""
 
 
-def opened(url: str, telemetry: Telemetry | None = None, session_class: Any = None, **settings: Any) -> MeshStorage:
+def opened(
+    url: str, telemetry: Telemetry | None = None, session_class: Any = None, tenant: Any = None, **settings: Any
+) -> MeshStorage:
     return MeshStorage.open(
-        settings=Settings(url=SecretStr(url), **settings), telemetry=telemetry, session_class=session_class
+        settings=Settings(url=SecretStr(url), **settings),
+        telemetry=telemetry,
+        session_class=session_class,
+        tenant=tenant,
     )
 
 

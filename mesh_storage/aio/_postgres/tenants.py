@@ -7,7 +7,6 @@ from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage._postgres.tenancy import missing_tenant
 from mesh_storage._postgres.tenant_policies import LACKING_TENANT
-from mesh_storage._postgres.transaction.states import WITH_EVENTS
 from mesh_storage._postgres.transaction.tenants import Tenant
 from mesh_storage.aio._postgres.deadline_connection import IDLE
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -50,28 +49,19 @@ async def fetch_as_tenants(transaction: AsyncTransaction, steps: Sequence[Tenant
     """Execute each statement as its tenant, in one round trip. The transaction must have no session."""
     if not steps:
         return []
-    connection = transaction.connection
-    has_events = transaction.checkout.begin_mode >= WITH_EVENTS or connection.has_statement_listeners()
     before: tuple[bytes, ...] = ()
     if not transaction.options.read_only:
         transaction.require_transaction()
         before = (*transaction.lock_limit, _RUN_TRIGGERS_NOW)
     if transaction.checkout.needs_begin:
         before = await transaction.perform(transaction.begin_commands) + before
-    if has_events:
-        if before:
-            await transaction.perform(connection.command, b"; ".join(before))
-        results: list[list[Row]] = []
-        for tenant, statement, parameters in steps:
-            await switch_tenant(transaction, tenant)
-            results.append(await transaction.fetch_all(statement, parameters))
-        return results
     batches: list[Batch] = []
     for tenant, statement, parameters in steps:
-        batches += Batch(_SELECT_TENANT, [(tenant.name,)]), Batch(statement, [statement.numbered.values(parameters)])
+        batches.append(Batch(_SELECT_TENANT, [(tenant.name,)], is_announced=False))
+        batches.append(Batch(statement, [statement.numbered.values(parameters)]))
         if statement.writes:
             transaction.notifications.add_write(statement)
-    await transaction.perform(lambda: connection.run_batches(batches, before, is_limited=False))
+    await transaction.perform(lambda: transaction.connection.run_batches(batches, before, is_limited=False))
     return [batch.results[0] for batch in batches[1::2]]
 
 

@@ -1,0 +1,1 @@
+"""Storages that are opened with a context variable for the tenant."""
