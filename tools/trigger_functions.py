@@ -356,17 +356,31 @@ def _delete_ambiguous_state(*, unless: str = "") -> str:
     The state is kept only if it was stored after the other node's last change and before this node existed. A
     subscriber receives the publisher's deletion instead. On a single server, this code is part of an existing function,
     because the backups of the previous release support only the triggers that it knows.
+
+    If the states have policies, the state and the other node must both belong to this node's tenant. The state is
+    compared here, because Citus rejects `to_jsonb` of a column in the condition of a DELETE.
     """
     early_return = unless and f"\n                        IF {unless} THEN RETURN NULL; END IF;"
+    states = f"to_regclass(quote_ident(TG_TABLE_SCHEMA) || '.{NODE_STATES}')"
     return f"""
             IF TG_OP {_EQUALS} 'DELETE' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.node_name {_EQUALS} NEW.node_name THEN
-                DECLARE namesakes bigint; since timestamptz;
+                DECLARE namesakes bigint; since timestamptz; tenant_values jsonb; named_state record;
                 BEGIN
                     SELECT count(*), max(greatest(created, updated)) INTO namesakes, since FROM {{schema}}.nodes
                     WHERE node_name {_EQUALS} OLD.node_name;
                     IF namesakes > 0 AND current_setting('session_replication_role') <> 'replica'
                         AND NOT EXISTS (SELECT FROM {{schema}}.nodes WHERE node_id {_EQUALS} OLD.node_name::text)
                     THEN{early_return}
+                        tenant_values := nullif({_select_tenant_values(states)} - 'node_id', jsonb_build_object());
+                        IF tenant_values IS NOT NULL THEN
+                            SELECT * INTO named_state FROM {{schema}}.{NODE_STATES}
+                            WHERE node_id {_EQUALS} OLD.node_name;
+                            IF NOT FOUND OR NOT to_jsonb(named_state) @> tenant_values THEN RETURN NULL; END IF;
+                            SELECT count(*), max(greatest(created, updated)) INTO namesakes, since
+                            FROM {{schema}}.nodes AS d
+                            WHERE node_name {_EQUALS} OLD.node_name AND to_jsonb(d.*) @> tenant_values;
+                            IF namesakes = 0 THEN RETURN NULL; END IF;
+                        END IF;
                         DELETE FROM {{schema}}.{NODE_STATES} WHERE node_id {_EQUALS} OLD.node_name
                         AND (updated_at >= since AND updated_at < OLD.created) IS NOT TRUE;
                     END IF;

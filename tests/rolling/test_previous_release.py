@@ -17,6 +17,7 @@ from tests.rolling.conftest import OLDER_HEAD, PROGRAMS, Release, taken
 from tests.support.helpers import message
 from tests.support.roles import PASSWORD
 from tests.support.schema_helpers import execute, rows, server
+from tests.tenants.isolated import add_own_policies, service_of
 from tools.archives import PREVIOUS_HEAD
 
 pytestmark = pytest.mark.heavy
@@ -152,6 +153,38 @@ def test_previous_release_consumes_what_send_statement_sends(mesh_storage_url, r
         for number, key in enumerate([None, "k", "k"], 1):
             connection.execute(send_statement(message(number), key=key, receivers=["b", "c"], expires=3600))
     assert release.run(mesh_storage_url, PROGRAMS / "consume_until.py", "m-3") == (0, "1\n2\n3\n")
+
+
+def test_previous_release_isolates_tenants_with_a_listener(mesh_storage_url, release):
+    program = """
+from contextvars import ContextVar
+from sqlalchemy import Engine, event, text
+from mesh_storage import Mesh, MeshStorage, Message, Node
+
+tenant = ContextVar("tenant", default="")
+select = text("SELECT set_config('app.tenant', :tenant, true)")
+event.listen(Engine, "begin", lambda connection: connection.execute(select, {"tenant": tenant.get()}))
+with MeshStorage.open() as storage:
+    assert storage.health().ok
+    for name in ("red", "blue"):
+        tenant.set(name)
+        mesh = storage.meshes.add(Mesh(name=name))
+        node = storage.nodes.add(Node(name="gw", ip_address="10.0.0.1", mesh_id=mesh.id))
+        storage.messages.send(Message(id=name, from_node="api", to_node="gw", content=b""))
+        if name == "red":
+            storage.node_states.put("gw", {})
+    storage.nodes.delete(node.id)
+    assert storage.messages.count_results("blue") == dict(cancelled=1)
+    tenant.set("red")
+    assert storage.node_states.find("gw") is not None
+    assert [delivery.message.id for delivery in storage.messages.claim("gw")] == ["red"]
+"""
+    schema.downgrade(PREVIOUS_HEAD, mesh_storage_url)
+    add_own_policies(mesh_storage_url)
+    schema.upgrade(mesh_storage_url)
+    with service_of(mesh_storage_url) as service:
+        status, output = release.run(service, "-c", program)
+    assert status == 0, output
 
 
 def test_roles_of_an_older_release_need_no_new_grant(mesh_storage_databases, older_release, tmp_path):
