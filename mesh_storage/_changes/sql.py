@@ -357,7 +357,7 @@ class VisibleKeys:
         if self._is_secured and self._keys is None and any(change.entry is None for change in query.changes(rows)):
             raise CompactedError(
                 "under row-level security, a deleted row cannot be told from a hidden row when resuming from a cursor; "
-                "start again without a cursor, or read the changes as a role with BYPASSRLS"
+                "start again without a cursor, or read the changes as a separate read-only role with BYPASSRLS"
             )
 
     def filter(self, changes: list[Change]) -> list[Change]:

@@ -223,7 +223,7 @@ def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watche
     if hiding := [table.name for table in tables.values() if table.has_hidden]:
         raise ConfigurationError(
             f"row-level security hides rows of {', '.join(hiding)} from this role, but watching would reveal their "
-            "changes: use a role with BYPASSRLS"
+            "changes: use a separate read-only role with BYPASSRLS"
         )
     return [_app_table(table, names[table.name]) for table in tables.values()]
 

@@ -324,7 +324,13 @@ def _check_complete(connection: Driver, shared: Sequence[Relation]) -> None:
 
 
 def _check_privileges(connection: Driver, relations: Sequence[Relation]) -> None:
-    if grants := column(connection, _MISSING_GRANTS, [r.oid for r in relations if r.is_table or r.kind == "S"]):
+    oids = [relation.oid for relation in relations if relation.is_table or relation.kind == "S"]
+    if hidden := column(connection, _HIDDEN, oids):
+        raise ConfigurationError(
+            f"row-level security hides rows of {', '.join(hidden)} from this role; back up as the --reader of "
+            "mesh-storage roles, a separate role that only reads and may therefore have BYPASSRLS (see docs/roles.md)"
+        )
+    if grants := column(connection, _MISSING_GRANTS, oids):
         raise ConfigurationError(
             "this role may not read all of the application tables; name fewer with --table or tables=, or run as an "
             "administrator or superuser: " + "; ".join(grants)
@@ -414,9 +420,8 @@ _MISSING_GRANTS = """
     UNION ALL
     SELECT format('GRANT SELECT ON %%I.%%I TO %%I', nspname, relname, current_user)
     FROM needed WHERE NOT has_table_privilege(oid, 'SELECT')
-    UNION ALL
-    SELECT DISTINCT format('ALTER ROLE %%I BYPASSRLS', current_user) FROM needed WHERE row_security_active(oid)
 """
+_HIDDEN = "SELECT id::regclass::text FROM unnest(%s::oid[]) AS id WHERE row_security_active(id) ORDER BY 1"
 # The objects that cannot exist without an omitted relation. A view depends on its tables through its rule, and a
 # composite type through its relation. A foreign key or a sequence is complete without the other table.
 _DEPENDENTS = """

@@ -137,7 +137,7 @@ def _warn_of_hidden_rows(storage: MeshStorage) -> None:
         if uow.maintenance.may_miss_rows():
             show(
                 "mesh-storage: warning: row-level security limits maintenance to the rows that this role can see; "
-                "run it once per tenant, or as a role with BYPASSRLS",
+                "run it once per tenant, or as the owner of the tables",
                 error=True,
             )
 
