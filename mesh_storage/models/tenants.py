@@ -6,19 +6,20 @@ from weakref import WeakSet
 from sqlalchemy import Column, Table, Text, event, text
 from sqlalchemy.orm import MappedColumn, mapped_column
 
-CURRENT_TENANT = "nullif(current_setting('app.tenant', true), '')"
-"""The SQL for the transaction's tenant, which is NULL if none is selected."""
+CURRENT_TENANT = "NULLIF(current_setting('app.tenant'::text, true), ''::text)"
+"""The SQL for the transaction's tenant, or NULL. Alembic compares it with the server's spelling of the default."""
 TENANT_TABLES = WeakSet[Table[Any]]()
 """The tables of the models that declare a tenant column."""
 
 
 def tenant_column(**options: Any) -> MappedColumn[Any]:
-    """Declare the column that `schema.isolate_table` adds, as in `tenant: Mapped[str] = tenant_column()`.
+    """Declare the column that `schema.isolate_table` adds to an application's table.
 
-    The database assigns the current tenant to each new row. In a dataclass, the field has a default.
+    Write `tenant: Mapped[str] = models.tenant_column()` in the model. The database assigns the current tenant to each
+    new row. In a dataclass, the field has a default.
 
     Args:
-        options: Other arguments of `mapped_column`, such as `primary_key` or `index`.
+        **options: Other arguments of `mapped_column`, such as `primary_key` or `index`.
     """
     # `default` is the only dataclass option that an ordinary model accepts too.
     declared = mapped_column(
@@ -26,6 +27,10 @@ def tenant_column(**options: Any) -> MappedColumn[Any]:
     )
     event.listen(declared.column, "after_parent_attach", _note_table, propagate=True)  # A mixin's column is copied.
     return declared
+
+
+def is_tenant_column(column: Column[Any]) -> bool:
+    return column.name == "tenant" and column.table in TENANT_TABLES
 
 
 def _note_table(_column: Column[Any], table: Table[Any]) -> None:

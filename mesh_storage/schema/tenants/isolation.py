@@ -12,7 +12,7 @@ from mesh_storage.models.tenants import CURRENT_TENANT, TENANT_TABLES
 from mesh_storage.schema.do_blocks import Operations, escape_literal, execute_block
 from mesh_storage.schema.sql_helpers import literals
 from mesh_storage.schema.tenants.locking import LOCK_TABLES
-from mesh_storage.schema.tenants.references import CREATE_FUNCTIONS, CREATE_TRIGGERS, POLICY
+from mesh_storage.schema.tenants.references import CREATE_TRIGGERS, POLICY
 from mesh_storage.schema.triggers.library_tables import DISTRIBUTED
 
 _RUNTIME_TABLES = (
@@ -77,8 +77,6 @@ def _isolate(op: Operations, tables: Iterable[str], owner: TenantName | None, ch
             optional regclass[];
             relation regclass;
             given text;
-            routine text;
-            step text;
         BEGIN
             IF {DISTRIBUTED} THEN
                 RAISE feature_not_supported USING MESSAGE =
@@ -121,7 +119,6 @@ def _isolate(op: Operations, tables: Iterable[str], owner: TenantName | None, ch
                     SELECT FROM pg_class WHERE oid = relation AND relnamespace = home
                     AND relname IN ({literals(*_RUNTIME_TABLES)})
                 ) AND NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = relation AND contype = 'f');
-                {CREATE_FUNCTIONS}
                 {CREATE_TRIGGERS}
             END LOOP;
         END $do$
@@ -156,19 +153,22 @@ _CHECK_APPLICATION_TABLE = f"""
 _ADD_COLUMN = f"""
     DECLARE
         is_forced boolean := (SELECT relforcerowsecurity FROM pg_class WHERE oid = relation);
-        is_nullable boolean := (SELECT NOT attnotnull FROM pg_attribute WHERE attrelid = relation AND attname = 'tenant');
+        is_nullable boolean := (  -- It is NULL if the column is missing.
+            SELECT NOT attnotnull FROM pg_attribute WHERE attrelid = relation AND attname = 'tenant'
+        );
         has_orphans boolean;
     BEGIN
         CONTINUE WHEN NOT is_nullable;
         EXECUTE concat('ALTER TABLE ', relation, ' NO FORCE ROW LEVEL SECURITY');
-        EXECUTE concat('SELECT EXISTS (SELECT FROM ', relation, CASE WHEN is_nullable THEN ' WHERE tenant IS NULL' END, ')')
-        INTO has_orphans;
+        EXECUTE concat(
+            'SELECT EXISTS (SELECT FROM ', relation, CASE WHEN is_nullable THEN ' WHERE tenant IS NULL' END, ')'
+        ) INTO has_orphans;
         IF has_orphans AND owner IS NULL THEN
             RAISE invalid_parameter_value USING MESSAGE =
                 concat('the table ', relation, ' has rows without a tenant; pass the tenant that gets them as owner');
         END IF;
         IF is_nullable IS NULL THEN
-            EXECUTE concat('ALTER TABLE ', relation, ' ADD tenant text NOT NULL DEFAULT ', quote_literal(coalesce(owner, '')));
+            EXECUTE concat('ALTER TABLE ', relation, ' ADD tenant text NOT NULL DEFAULT ', quote_nullable(owner));
         END IF;
         IF has_orphans AND relation = to_regclass('mesh_state') THEN
             EXECUTE concat(

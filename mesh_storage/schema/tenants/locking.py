@@ -18,6 +18,7 @@ LOCK_TABLES = f"""
         started timestamptz := clock_timestamp();
         deadline timestamptz;
         last_chance timestamptz;
+        remaining_ms integer;
         wanted regclass;
         busy regclass;
     BEGIN
@@ -36,10 +37,9 @@ LOCK_TABLES = f"""
                     safe_wait, interval '10 ms' + random() ^ 4 * interval '{_LONGEST_ATTEMPT_MS} ms'
                 ));
                 FOR wanted IN SELECT id FROM unnest(required || optional) AS id ORDER BY id = busy DESC, random() LOOP
-                    PERFORM set_config(
-                        'lock_timeout', greatest(1, extract(epoch FROM deadline - clock_timestamp()) * 1000)::int::text, true
-                    );
-                    EXECUTE concat('LOCK TABLE ', wanted, CASE WHEN clock_timestamp() > deadline THEN ' NOWAIT' END);
+                    remaining_ms := extract(epoch FROM deadline - clock_timestamp()) * 1000;
+                    PERFORM set_config('lock_timeout', greatest(remaining_ms, 1)::text, true);
+                    EXECUTE concat('LOCK TABLE ', wanted, CASE WHEN remaining_ms < 1 THEN ' NOWAIT' END);
                 END LOOP;
                 EXIT;
             EXCEPTION WHEN lock_not_available THEN

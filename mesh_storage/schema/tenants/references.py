@@ -2,13 +2,15 @@
 
 A policy with a subquery would reject self-references, rows of one statement and deferred keys. A statement trigger
 allows them. It reads the keys from the catalog, so it also covers the keys of later revisions. A deferred key may get
-its target after the statement, so a table with such a key also has each written row checked when it commits.
+its target after the statement, so a row trigger checks it at the commit. That trigger is too slow for every table, and
+its condition cannot read the catalog, so it fires only if a trigger before the statement has set a flag.
 """
 
 POLICY = "mesh_tenant"
 """The name of the restrictive policy, which also marks a table as isolated."""
 
-# A key to a partitioned table has a copy for each partition. A key without triggers is NOT ENFORCED.
+# A key to a partitioned table has a copy for each partition. A key without triggers is NOT ENFORCED. A table
+# keeps our triggers if a downgrade drops its column.
 _KEYS = f"""
     SELECT conname, confrelid::regclass AS target, condeferrable, condeferred, pairs.*
     FROM pg_constraint AS c, LATERAL (
@@ -28,11 +30,12 @@ _KEYS = f"""
     WHERE conrelid = TG_RELID AND contype = 'f' AND NOT includes_tenant
     AND CASE TG_LEVEL WHEN 'ROW' THEN condeferrable ELSE NOT condeferred END
     AND EXISTS (SELECT FROM pg_policy WHERE polrelid = confrelid AND polname = '{POLICY}')
+    AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = conrelid AND attname = 'tenant')
     AND EXISTS (SELECT FROM pg_trigger WHERE tgconstraint = c.oid)
     AND NOT EXISTS (SELECT FROM pg_constraint WHERE oid = c.conparentid AND conrelid = c.conrelid)
 """
-# The function's owner is subject to the target's policy if another role owns that table, or if the policy is forced.
-# It then looks as each written tenant in turn, and takes a row that it cannot see for another tenant's.
+# If a policy applies to the function's role, the function looks as each written tenant in turn. A row that it cannot
+# see then counts as another tenant's.
 _CHECK = f"""
     DECLARE
         foreign_key record;
@@ -43,6 +46,12 @@ _CHECK = f"""
         query text;
         is_violated boolean;
     BEGIN
+        IF TG_WHEN = 'BEFORE' THEN
+            IF EXISTS (SELECT FROM pg_constraint WHERE conrelid = TG_RELID AND contype = 'f' AND condeferrable) THEN
+                PERFORM set_config(TG_ARGV[0], 'on', true);
+            END IF;
+            RETURN NULL;
+        END IF;
         FOR foreign_key IN {_KEYS} LOOP
             is_hidden := row_security_active(foreign_key.target) OR row_security_active(TG_RELID);
             IF NOT is_hidden THEN
@@ -93,54 +102,60 @@ _CHECK = f"""
         RETURN NULL;
     END
 """
-# This is IMMUTABLE so that a trigger's condition evaluates it once for a statement, and not for each row. Such a
-# condition is prepared again for each statement, so it notices a new key.
-_HAS_DEFERRABLE_KEY = """
-    BEGIN
-        RETURN EXISTS (SELECT FROM pg_constraint WHERE conrelid = $1 AND contype = 'f' AND condeferrable);
-    END
-"""
 
-CREATE_FUNCTIONS = f"""
-    -- Each migrating role gets its own functions, because only their owner could replace them.
-    routine := (
-        SELECT concat(relnamespace::regnamespace, '.mesh_tenant_', left(md5(current_user), 8))
-        FROM pg_class WHERE oid = relation
-    );
-    EXECUTE concat(
-        'CREATE OR REPLACE FUNCTION ', routine, '_check() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER ',
-        'SET search_path = pg_catalog, pg_temp SET jit = off AS ', quote_literal($body${_CHECK}$body$)
-    );
-    FOR step IN
-        SELECT concat('REVOKE ALL ON FUNCTION ', routine, '_check() FROM ', coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
-        FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
-        WHERE oid = concat(routine, '_check()')::regprocedure AND grantee <> proowner
-    LOOP
-        EXECUTE step;
-    END LOOP;
-    EXECUTE concat(
-        'CREATE OR REPLACE FUNCTION ', routine, '_defers(regclass) RETURNS boolean LANGUAGE plpgsql IMMUTABLE ',
-        'SET search_path = pg_catalog, pg_temp AS ', quote_literal($body${_HAS_DEFERRABLE_KEY}$body$)
-    );
-    EXECUTE concat('GRANT EXECUTE ON FUNCTION ', routine, '_defers(regclass) TO PUBLIC');
-"""
-"""PL/pgSQL that creates the functions in the schema of the table `relation`, and stores their prefix in `routine`."""
 CREATE_TRIGGERS = f"""
-    EXECUTE concat(
-        'CREATE OR REPLACE TRIGGER {POLICY}_insert AFTER INSERT ON ', relation,
-        ' REFERENCING NEW TABLE AS new_rows EXECUTE FUNCTION ', routine, '_check()'
-    );
-    EXECUTE concat(
-        'CREATE OR REPLACE TRIGGER {POLICY}_update AFTER UPDATE ON ', relation,
-        ' REFERENCING OLD TABLE AS old_rows NEW TABLE AS new_rows EXECUTE FUNCTION ', routine, '_check()'
-    );
-    -- A partition inherits this trigger. It fires after PostgreSQL's own check, because triggers fire in name order.
-    IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = relation AND tgname = '{POLICY}_commit') THEN
-        EXECUTE concat(
-            'CREATE CONSTRAINT TRIGGER {POLICY}_commit AFTER INSERT OR UPDATE ON ', relation,
-            ' INITIALLY DEFERRED FOR EACH ROW WHEN (', routine, '_defers(', quote_literal(relation), ')) ',
-            'EXECUTE FUNCTION ', routine, '_check()'
+    DECLARE
+        -- A role that may refer to another role's table need not be able to read it, so the writer looks instead.
+        security text := CASE WHEN EXISTS (
+            SELECT FROM pg_class WHERE relkind IN ('r', 'p') AND NOT pg_has_role(relowner, 'USAGE') AND (
+                has_any_column_privilege(oid, 'REFERENCES')
+                OR oid IN (SELECT confrelid FROM pg_constraint WHERE conrelid = relation)
+            )
+        ) THEN 'INVOKER' ELSE 'DEFINER' END;
+        -- Each migrating role gets its own function, because only the owner could replace it.
+        routine text := (
+            SELECT concat(relnamespace::regnamespace, '.mesh_check_keys_', left(md5(current_user || security), 8))
+            FROM pg_class WHERE oid = relation
         );
-    END IF;
+        flag text := quote_literal(
+            concat('mesh_storage.defers_', left(md5(coalesce(pg_partition_root(relation), relation)::text), 8))
+        );
+        grantee_name text;
+    BEGIN
+        EXECUTE concat(
+            'CREATE OR REPLACE FUNCTION ', routine, '() RETURNS trigger LANGUAGE plpgsql SECURITY ', security,
+            ' SET search_path = pg_catalog, pg_temp SET jit = off AS ', quote_literal($body${_CHECK}$body$)
+        );
+        FOR grantee_name IN
+            SELECT coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
+            FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+            WHERE oid = routine::regproc AND grantee <> proowner
+        LOOP
+            EXECUTE concat('REVOKE ALL ON FUNCTION ', routine, '() FROM ', grantee_name);
+        END LOOP;
+        EXECUTE concat(
+            'CREATE OR REPLACE TRIGGER {POLICY}_insert AFTER INSERT ON ', relation,
+            ' REFERENCING NEW TABLE AS new_rows EXECUTE FUNCTION ', routine, '()'
+        );
+        EXECUTE concat(
+            'CREATE OR REPLACE TRIGGER {POLICY}_update AFTER UPDATE ON ', relation,
+            ' REFERENCING OLD TABLE AS old_rows NEW TABLE AS new_rows EXECUTE FUNCTION ', routine, '()'
+        );
+        EXECUTE concat(
+            'CREATE OR REPLACE TRIGGER {POLICY}_prepare BEFORE INSERT OR UPDATE ON ', relation,
+            ' EXECUTE FUNCTION ', routine, '(', flag, ')'
+        );
+        -- A partition inherits this trigger. It follows PostgreSQL's own check, because triggers fire in name order.
+        CONTINUE WHEN EXISTS (
+            SELECT FROM pg_trigger WHERE tgrelid = relation AND tgname = '{POLICY}_commit' AND tgparentid <> 0
+        );
+        IF EXISTS (SELECT FROM pg_trigger WHERE tgrelid = relation AND tgname = '{POLICY}_commit') THEN
+            EXECUTE concat('DROP TRIGGER {POLICY}_commit ON ', relation);
+        END IF;
+        EXECUTE concat(
+            'CREATE CONSTRAINT TRIGGER {POLICY}_commit AFTER INSERT OR UPDATE ON ', relation, ' INITIALLY DEFERRED ',
+            'FOR EACH ROW WHEN (current_setting(', flag, $$, true) = 'on') EXECUTE FUNCTION $$, routine, '()'
+        );
+    END;
 """
-"""PL/pgSQL that attaches the functions with the prefix `routine` to the table `relation`."""
+"""PL/pgSQL for the end of a loop's body, which creates the function and the triggers of the table `relation`."""
