@@ -29,8 +29,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if not limits.check_limits(given.seconds, with_capacity=given.check == "capacity"):
             sys.exit("a limit was missed")
         return
-    for service, workers in product(given.service, given.workers or [None]):
-        run = partial(_run_repeatedly, given, service, workers)
+    for service, workers, tenants in product(given.service, given.workers or [None], given.tenants):
+        run = partial(_run_repeatedly, _select_tenants(given, tenants), service, workers)
         if given.find_limit:
             try:
                 print(f"The largest fleet that passed has {walk_to_limit(run, *given.nodes):,} nodes.")
@@ -42,6 +42,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 break
         if not given.nodes:
             print(f"The largest fleet that the {service} holds has {find_largest(run):,} nodes.")
+
+
+def _select_tenants(given: argparse.Namespace, tenants: int) -> argparse.Namespace:
+    features = [feature for feature in given.features if tenants or feature not in ("tenants", "listener")]
+    return argparse.Namespace(**vars(given) | {"features": features, "tenants": tenants or Plan.tenants})
 
 
 def _update_page(path: Path, results: Sequence[report.Result]) -> None:
@@ -80,6 +85,7 @@ def _run(given: argparse.Namespace, service: str, workers: int | None, repeats: 
         roll=given.roll,
         websockets=given.websockets,
         latency_ms=given.latency,
+        tenants=given.tenants,
     )
     result = replace(run_fleet(plan, given.url, reconnect=repeats == given.repeat), repeats=repeats)
     print(result.describe(), flush=True)
@@ -120,7 +126,15 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         choices=FEATURES,
         default=[],
         help="turn on these features together, and skip the broadcast; sentry uses Sentry's default integrations "
-        "without tracing, and tenants creates a role, so it excludes --url",
+        "without tracing, tenants creates a role, so it excludes --url, and listener selects the tenants with a listener",
+    )
+    add(
+        "--tenants",
+        type=int,
+        nargs="+",
+        default=[Plan.tenants],
+        metavar="N",
+        help="run the feature tenants with these numbers of tenants (20); 0 turns it off, for comparison",
     )
     add(
         "--http",
@@ -238,6 +252,12 @@ def _check_service_options(parser: argparse.ArgumentParser, given: argparse.Name
         parser.error("--latency must be at least 0, and excludes --url and --workers")
     if given.http and given.workers:
         parser.error("--http runs on one server: omit --workers")
+    if "tenants" not in given.features and (given.tenants != [Plan.tenants] or "listener" in given.features):
+        parser.error("--tenants and the feature listener need the feature tenants")
+    if min(given.tenants) < 0:
+        parser.error("--tenants must be at least 0")
+    if "listener" in given.features and given.http:
+        parser.error("the tasks of --http need open(tenant=): omit the feature listener")
     if "tenants" in given.features and given.url:
         parser.error("the feature tenants creates a role, so it needs its own server: omit --url")
     if given.roll and (given.http or given.workers or given.json or given.service != ["library"] or not given.nodes):

@@ -5,6 +5,7 @@ import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from typing import Any
 
 import psycopg
 from sqlalchemy import Connection, Engine, String, bindparam, event, make_url, text
@@ -14,7 +15,6 @@ from benchmarks.fleet.plan import Plan, parse_node_id
 from mesh_storage import Delivery, Telemetry, schema
 from mesh_storage.aio import AsyncMeshStorage
 
-_TENANTS = 20
 _SCRAPE_EVERY_S = 10
 _ROLE = "service"
 _CURRENT_TENANT = "nullif(current_setting('app.tenant', true), '')"
@@ -33,10 +33,12 @@ _ISSUE_TOKENS = """
     INSERT INTO node_tokens SELECT node_id, sha256(node_id::bytea) FROM nodes
 """
 # A generated column assigns the existing rows without leaving dead rows or firing triggers.
-_ISOLATE = """
+_ASSIGN = """
     ALTER TABLE {table} ADD tenant text NOT NULL
         GENERATED ALWAYS AS (mod(right({column}, 9)::int, {tenants})::text) STORED;
-    ALTER TABLE {table} ALTER tenant DROP EXPRESSION;
+    ALTER TABLE {table} ALTER tenant DROP EXPRESSION
+"""
+_OWN_POLICY = """
     ALTER TABLE {table} ALTER tenant SET DEFAULT {current}, ENABLE ROW LEVEL SECURITY;
     CREATE POLICY own ON {table} USING (tenant = {current})
 """
@@ -53,14 +55,19 @@ def prepare_database(url: str, plan: Plan) -> str:
             return url
         connection.execute(f"CREATE ROLE {_ROLE} LOGIN")
         for table, column in _NODE_COLUMNS.items():
-            connection.execute(_ISOLATE.format(table=table, column=column, tenants=_TENANTS, current=_CURRENT_TENANT))
+            connection.execute(_ASSIGN.format(table=table, column=column, tenants=plan.tenants))
+        if plan.workers or "listener" in plan.features:
+            for table in _NODE_COLUMNS:
+                connection.execute(_OWN_POLICY.format(table=table, current=_CURRENT_TENANT))
+        else:
+            schema.isolate_tenants(connection)
     schema.grants(url, service=_ROLE, tables=["node_tokens"] if "tokens" in plan.features else [], apply=True)
     return make_url(url).update_query_dict({"user": _ROLE}).render_as_string()
 
 
 def enable_features(plan: Plan) -> Telemetry | None:
     """Turn the features on for the rest of this process, and return the telemetry for its storage."""
-    if "tenants" in plan.features:
+    if "listener" in plan.features:
         event.listen(Engine, "begin", _select_tenant_on_citus if plan.workers else _select_tenant)
     if "timer" in plan.features:
         event.listen(Engine, "before_cursor_execute", _start_timer)
@@ -68,6 +75,11 @@ def enable_features(plan: Plan) -> Telemetry | None:
     if "sentry" in plan.features:
         _start_sentry()
     return _start_metrics(statistics=plan.statistics) if "metrics" in plan.features else None
+
+
+def choose_options(plan: Plan) -> dict[str, Any]:
+    """Return the argument of `open` that selects tenants, if the plan needs it. Earlier releases do not have it."""
+    return {"tenant": tenant} if "tenants" in plan.features and "listener" not in plan.features else {}
 
 
 def _select_tenant(connection: Connection) -> None:
@@ -114,13 +126,14 @@ def _start_metrics(*, statistics: bool) -> Telemetry:
 
 
 class FeatureService(LibraryService):
-    """The library's service, which first selects the tenant and checks the token if the plan asks for that."""
+    """The library's service, which first checks the token and selects the tenant if the plan asks for that."""
 
     def __init__(self, storage: AsyncMeshStorage, plan: Plan) -> None:
         from benchmarks.fleet.tokens import Authenticator, CachingAuthenticator
 
         super().__init__(storage, plan)
-        self.tenants = [str(number) for number in range(_TENANTS if "tenants" in plan.features else 1)]
+        self.tenants = [str(number) for number in range(plan.tenants if "tenants" in plan.features else 1)]
+        self._has_tenants = "tenants" in plan.features
         authenticator = CachingAuthenticator if plan.cache_tokens else Authenticator
         self._authenticator = authenticator(storage) if "tokens" in plan.features else None
 
@@ -129,14 +142,17 @@ class FeatureService(LibraryService):
     async def open(cls, url: str, plan: Plan) -> AsyncGenerator[LibraryService]:
         """Turn the features on, and open a storage with the plan's settings."""
         async with AsyncMeshStorage.open(
-            settings=build_settings(url, plan), telemetry=enable_features(plan)
+            settings=build_settings(url, plan), telemetry=enable_features(plan), **choose_options(plan)
         ) as storage:
             yield cls(storage, plan)
 
     async def admit(self, token: str) -> str:
         """Start a node's request, and return the node's id."""
-        self.enter_tenant(token)
-        return await self._authenticator.authenticate(token) if self._authenticator else token
+        if self._has_tenants:
+            tenant.set("")  # Only the token tells a service the tenant.
+        node = await self._authenticator.authenticate(token) if self._authenticator else token
+        self.enter_tenant(node)
+        return node
 
     async def record_heartbeat(self, node: str, load: float) -> None:
         """Merge the load into the node's state."""
@@ -171,5 +187,5 @@ class FeatureService(LibraryService):
 
     def enter_tenant(self, node: str) -> None:
         """Select the node's tenant for the current task."""
-        if len(self.tenants) > 1:
-            tenant.set(self.tenants[parse_node_id(node) % _TENANTS])
+        if self._has_tenants:
+            tenant.set(self.tenants[parse_node_id(node) % len(self.tenants)])

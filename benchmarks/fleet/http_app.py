@@ -11,7 +11,7 @@ from typing import Any
 from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request, Response
 
 from benchmarks.fleet import manual
-from benchmarks.fleet.features import FeatureService, enable_features, tenant
+from benchmarks.fleet.features import FeatureService, choose_options, enable_features
 from benchmarks.fleet.library import LibraryService
 from benchmarks.fleet.plan import ALERT_PREFIX, LEASE_S, LOST_AFTER_S, MAINTAIN_EVERY_S, MARK_LOST_EVERY_S, Plan
 from mesh_storage import ClosedError, ConflictError, Message, StorageTimeoutError, UnavailableError
@@ -32,10 +32,9 @@ async def run_periodic_tasks(
     """Record an alert for each lost node, and run the maintenance, until cancelled."""
     # A run must outlast its grace period. The frequent renewals of a short period would distort a capacity.
     grace = min(LOST_AFTER_S, plan.seconds / 6) if plan.soak else None
+    for_each: dict[str, Any] = {"tenants": tenants.copy} if "tenants" in plan.features else {}
     async with asyncio.TaskGroup() as tasks:
-        for name in tenants:
-            tenant.set(name)
-            tasks.create_task(storage.every(f"{name}/lost", MARK_LOST_EVERY_S, _alert, grace=grace))
+        tasks.create_task(storage.every("lost", MARK_LOST_EVERY_S, _alert, grace=grace, **for_each))
         tasks.create_task(storage.every("maintain", MAINTAIN_EVERY_S, lambda _: service.maintain()))
 
 
@@ -44,7 +43,8 @@ def _create_app(url: str, plan: Plan, example: ModuleType) -> FastAPI:
 
     @asynccontextmanager
     async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
-        async with AsyncMeshStorage.open(url, telemetry=telemetry) as storage, asyncio.TaskGroup() as tasks:
+        opening = AsyncMeshStorage.open(url, telemetry=telemetry, **choose_options(plan))
+        async with opening as storage, asyncio.TaskGroup() as tasks:
             app.state.storage = storage
             app.state.service = service = FeatureService(storage, plan)
             periodic = tasks.create_task(run_periodic_tasks(storage, service, plan, service.tenants))

@@ -16,7 +16,7 @@ MAX_LATENCY_S = 1.0
 """The limit for the 99th percentile of commands and heartbeats in a fleet that holds."""
 MAX_RECOVERY_S = 60
 """The time within which a fleet that the manual recommends must be back to normal after each step of a soak."""
-FEATURES = ("tokens", "metrics", "sentry", "timer", "tenants")
+FEATURES = ("tokens", "metrics", "sentry", "timer", "tenants", "listener")
 PROBES = 20
 """The number of extra nodes without traffic, whose claims warm up the service and pace the connections."""
 HOST = "127.0.0.1"
@@ -89,6 +89,8 @@ class Plan:
     """Whether the metrics include the server's statistics, which only the first process of a cluster collects."""
     tick: float = 0
     """The seconds between bursts of events, which give a small fleet the batches of a busy one, or 0 for none."""
+    tenants: int = 20
+    """The number of tenants, if the plan has that feature."""
 
     @property
     def transport(self) -> str:

@@ -14,6 +14,8 @@ from mesh_storage.errors import ConfigurationError, InvalidInputError
 
 _POLICIES_LIFE_S = 1.0
 """A migration may isolate a table at any time, so a call without a tenant reads the catalog again after this time."""
+_CLEANUP_INTERVAL_S = 30.0
+"""`maintain` runs once for each tenant, but the service's rows need only one of those calls."""
 
 
 class NotIsolatedError(ConfigurationError):
@@ -28,6 +30,7 @@ class Tenancy:
         self.policies = Policies([], [], [], admits_service=False, has_citus=False)
         self._has_passed = False
         self._outdated_at = -math.inf
+        self._cleanup_at = -math.inf
 
     def read(self) -> Tenant:
         """Return the caller's tenant, which may be `NO_TENANT`."""
@@ -65,6 +68,13 @@ class Tenancy:
         if now() < self._outdated_at:
             return False
         self._outdated_at = now() + _POLICIES_LIFE_S
+        return True
+
+    def begin_service_cleanup(self) -> bool:
+        """Return True if `maintain` should also delete the expired leases that the service's dead processes have left."""
+        if now() < self._cleanup_at or not self.policies.admits_service:
+            return False
+        self._cleanup_at = now() + _CLEANUP_INTERVAL_S
         return True
 
     def list_isolated(self, statement: Statement) -> frozenset[str]:

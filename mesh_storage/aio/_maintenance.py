@@ -41,7 +41,7 @@ async def run_maintenance(
     total = await _remove_outdated(begin, changes_age)
     if total.expired:  # These deletions are changes too.
         total += await _remove_outdated(begin, changes_age)
-    if tenancy is not None and tenancy.policies.admits_service:  # A process that dies leaves its leases behind.
+    if tenancy is not None and tenancy.begin_service_cleanup():
         as_service = TransactionOptions(autocommit=True, tenant=SERVICE)
         await _remove_outdated(partial(AsyncUnitOfWorkContext, storage, pool, as_service), changes_age)
     has_more = True
