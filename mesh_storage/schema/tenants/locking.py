@@ -23,15 +23,18 @@ LOCK_TABLES = f"""
         busy regclass;
     BEGIN
         LOOP
-            last_chance := safe_wait + (
-                SELECT min(waitstart) FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))
-            );
             BEGIN
                 -- Autovacuum yields only to a long wait. This mode blocks neither readers nor writers meanwhile.
                 PERFORM set_config('lock_timeout', '{NON_BLOCKING_TIMEOUT_S}s', true);
-                FOREACH wanted IN ARRAY required LOOP
+                FOR wanted IN
+                    SELECT root FROM pg_locks AS held, coalesce(pg_partition_root(held.relation), held.relation) AS root
+                    WHERE mode = 'ShareUpdateExclusiveLock' AND root = ANY(required || optional)
+                    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+                LOOP
                     EXECUTE concat('LOCK TABLE ', wanted, ' IN SHARE UPDATE EXCLUSIVE MODE');
                 END LOOP;
+                SELECT min(waitstart) + safe_wait INTO last_chance FROM pg_locks
+                WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid));
                 -- Most attempts are short, because a busy service is more likely to wait for us than to be slow.
                 deadline := least(last_chance, clock_timestamp() + least(
                     safe_wait, interval '10 ms' + random() ^ 4 * interval '{_LONGEST_ATTEMPT_MS} ms'
