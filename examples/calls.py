@@ -397,6 +397,15 @@ def migrations(storage: MeshStorage, url: str) -> None:
     schema.upgrade(url)
 
 
+def tenants(storage: MeshStorage) -> None:
+    """Demonstrate the isolation of tenants."""
+    with storage.begin() as uow:
+        op = Operations(MigrationContext.configure(uow.session.connection()))
+        schema.isolate_tenants(op, owner="red")
+        schema.isolate_table(op, "devices", owner="red")
+    print(storage.erase_tenant("red")["nodes"])
+
+
 def cached(storage: MeshStorage, redis_url: str) -> None:
     """Demonstrate cached reads through Redis."""
     with storage.begin() as uow:
@@ -461,6 +470,7 @@ def main(redis_url: str | None = None) -> None:
         operations(storage)
     url = storage.url
     migrations(storage, url)
+    tenants(storage)
     storage.close()
 
 

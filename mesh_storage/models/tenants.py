@@ -30,6 +30,7 @@ def tenant_column(**options: Any) -> MappedColumn[Any]:
 
 
 def is_tenant_column(column: Column[Any]) -> bool:
+    """Return whether `tenant_column` has declared a column."""
     return column.name == "tenant" and column.table in TENANT_TABLES
 
 

@@ -14,7 +14,16 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from mesh_storage import ConfigurationError, ConflictError, Message, SchemaMismatchError, backup, models, schema
+from mesh_storage import (
+    ConfigurationError,
+    ConflictError,
+    Message,
+    SchemaMismatchError,
+    backup,
+    models,
+    schema,
+    topology,
+)
 from tests.schema.alembic_environment import Environment
 from tests.support import batches
 from tests.support.helpers import ids, logged, node, opened, refused
@@ -248,7 +257,7 @@ def test_isolation_times_out_if_earlier_locks_of_its_revision_block_a_transactio
     execute(url, "CREATE TABLE unexpected (id int)")
     with ThreadPoolExecutor(1) as threads, psycopg.connect(url) as running:
         running.execute("DELETE FROM unexpected")
-        with pytest.raises(sqlalchemy.exc.OperationalError) as raised, revision(url) as op:  # noqa: PT012
+        with pytest.raises(sqlalchemy.exc.OperationalError) as raised, revision(url) as op:
             schema.isolate_tenants(op)
             blocked = threads.submit(running.execute, "DELETE FROM nodes")
             schema.isolate_table(op, "unexpected")
@@ -315,6 +324,19 @@ def test_change_feed_shows_only_the_tenants_rows(url, service):
         populate(storage, "blue")
         storage.state.put("mine", b"")
         assert [change.key for change in next(watch).changes] == ["mine"]
+
+
+def test_topology_is_exported_and_imported_for_one_tenant(url, service, tmp_path):
+    isolate(url)
+    with with_listener(opened, service) as storage:
+        populate(storage, "red")
+        populate(storage, "blue")
+        with acting_as("red"):
+            topology.export_file(storage, tmp_path / "red.json")
+        storage.erase_tenant("red")
+        with acting_as("green"):
+            topology.import_file(storage, tmp_path / "red.json")
+    assert [len(dump(url, "green")[table]) for table in ("mesh", "nodes", "routes")] == [1, 2, 1]
 
 
 def test_administration_keeps_the_isolation(url, service):
