@@ -1,8 +1,8 @@
 """`open` and `health` notice a database that does not keep tenants apart."""
 
+import asyncio
+
 import pytest
-from fastapi import FastAPI
-from fastapi.testclient import TestClient
 
 from mesh_storage import ConfigurationError, MeshStorage, schema
 from mesh_storage.fastapi import lifespan
@@ -90,12 +90,15 @@ def test_lazy_storage_repeats_the_check_until_it_passes(mesh_storage_url, servic
 
 
 def test_application_does_not_start_without_isolation(mesh_storage_url):
-    with MeshStorage.open(mesh_storage_url, tenant=TENANT, lazy=True) as storage:
-        with (
-            pytest.raises(ConfigurationError, match="does not isolate"),
-            TestClient(FastAPI(lifespan=lifespan(storage))),
-        ):
+    async def start():
+        async with lifespan(storage)(None):
             pass
+
+    with (
+        MeshStorage.open(mesh_storage_url, tenant=TENANT, lazy=True) as storage,
+        pytest.raises(ConfigurationError, match="does not isolate"),
+    ):
+        asyncio.run(start())
 
 
 @pytest.mark.timing
