@@ -39,9 +39,15 @@ _DELETE_OTHERS = Statement(
 _DELETE_OTHERS_IN_RANGE = Statement(
     f"DELETE {ROUTING_TABLE.in_range} AND destination NOT IN (SELECT unnest(:kept))", plan=Plan.LISTING, kept="text[]"
 )
-# Routes are compared as text, because 1 and 1.0 are equal in jsonb.
+# Routes are compared as text, because 1 and 1.0 are equal in jsonb. The server tests the condition before the policies,
+# so another tenant's equal route would count as stored. Updating a hidden row raises an error instead.
 _PUT_CHANGED = ROUTING_TABLE.of_many(
-    f"{ROUTING_TABLE.upsert_many} WHERE entry.route::text IS DISTINCT FROM excluded.route::text"
+    f"""
+    {ROUTING_TABLE.upsert_many} WHERE entry.route::text IS DISTINCT FROM excluded.route::text
+    OR (SELECT row_security_active('mesh_routing_table')) AND NOT EXISTS (
+        SELECT FROM mesh_routing_table AS visible WHERE visible.destination = excluded.destination OFFSET 0
+    )
+    """  # noqa: S608 - constant SQL
 )
 
 

@@ -63,7 +63,8 @@ def test_batches_work_under_a_trusted_listener(open_storage, service_url, raw, e
 def test_round_trips_do_not_grow_with_the_tenants(wire, storage):
     def count_round_trips(method, *args):
         calls = [calling(tenant, method, f"key-{tenant}", *args) for tenant in range(30)]
-        outcomes(storage, calls)
+        for _ in range(2):  # Each connection reads the catalog once.
+            outcomes(storage, calls)
         return wire.cost_of(lambda: outcomes(storage, calls)).round_trips
 
     assert count_round_trips(storage.node_states.merge, {}) == 2

@@ -25,6 +25,7 @@ from tests.support.both_apis import Blocking, unwrapped
 from tests.support.helpers import Undo
 from tests.support.pgbouncer import pgbouncer
 from tests.support.platforms import needs_posix
+from tests.support.repository_calls import id_of
 from tests.tenants.variable.conftest import TENANT, Site, as_tenant, create_tables, migrating
 
 __all__ = ["always_batched"]
@@ -33,6 +34,10 @@ pytestmark = pytest.mark.usefixtures("always_batched")
 SEED = int(os.environ.get("TENANTS_SEED", "1"))
 TENANTS = 8
 STEPS = 45
+
+
+def to_id(kind, key):
+    return id_of(kind, int("".join(character for character in key if character.isdigit())))
 
 
 class Program:
@@ -48,7 +53,7 @@ class Program:
 
     def run(self):
         """Return the result or the error of each step, and the tenant's final rows."""
-        self.storage.meshes.add(Mesh(id=self.name, name=self.name))
+        self.storage.meshes.add(Mesh(id=to_id("mesh", self.name), name=self.name))
         steps = [getattr(self, name) for name in dir(self) if name.startswith("step_")]
         trace = []
         for _ in range(STEPS):
@@ -73,11 +78,14 @@ class Program:
 
     def step_node(self, key, number):
         if number < 2:
-            return self.storage.nodes.delete(key)
-        return self.storage.nodes.put(Node(id=key, mesh_id=self.name, name=key[-1], ip_address=f"10.0.0.{number}")).name
+            return self.storage.nodes.delete(to_id("node", key))
+        return self.storage.nodes.put(
+            Node(id=to_id("node", key), mesh_id=to_id("mesh", self.name), name=key[-1], ip_address=f"10.0.0.{number}")
+        ).name
 
     def step_route(self, key, number):
-        return self.storage.routes.put(Route(id=key, source_node_id=key, target_node_id=f"{self.name}-{number % 3}")).id
+        source, target = to_id("node", key), to_id("node", f"{self.name}-{number % 3}")
+        return self.storage.routes.put(Route(id=to_id("route", key), source_node_id=source, target_node_id=target)).id
 
     def step_site(self, key, number):
         return (self.sites.add if number < 3 else self.sites.put)(Site(name=key, floors=number)).floors
@@ -103,11 +111,10 @@ class Program:
         repositories = (
             self.storage.state,
             self.storage.node_states,
-            self.storage.nodes,
             self.storage.messages,
             self.sites,
         )
-        return [repository.find(other) for repository in repositories]
+        return [repository.find(other) for repository in repositories], self.storage.nodes.find(to_id("node", other))
 
     def step_write_a_taken_key(self, _key, _number):
         if self.has_neighbors:

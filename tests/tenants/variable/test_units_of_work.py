@@ -1,5 +1,6 @@
 """Which tenant a call, a unit of work or a stream gets, and what happens without one or under another."""
 
+from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum, IntEnum, StrEnum
 from uuid import UUID
@@ -12,7 +13,7 @@ from mesh_storage import AlreadyExistsError, ConfigurationError, ConflictError, 
 from tests.repositories.test_round_trips import UNITS, wire
 from tests.support.helpers import Undo, listening, message, node, refused
 from tests.support.platforms import needs_linux
-from tests.support.repository_calls import METHODS, fill
+from tests.support.repository_calls import METHODS, NODE, fill
 from tests.tenants.variable.conftest import TENANT, Site, Token, as_tenant, only_sync, with_both_policies
 
 __all__ = ["wire"]
@@ -235,14 +236,14 @@ def test_no_connection_keeps_a_tenant(service_url):
 def test_sql_of_a_statement_listener_has_the_tenant(storage):
     seen = []
 
-    def note(_connection, cursor, statement, *_):
+    def note(connection, _cursor, statement, *_):
         if "mesh_state" in statement:
-            seen.append(cursor.connection.cursor().execute("SELECT current_setting('app.tenant', true)"))
+            seen.append(connection.scalar(text("SELECT current_setting('app.tenant', true)")))
 
     with TENANT.set("red"), listening("before_cursor_execute", note):
         storage.state.find("a")
         storage.state.put("a", b"")
-    assert [cursor.fetchone() for cursor in seen] == [("red",)] * 2
+    assert seen == ["red", "red"]
 
 
 @with_both_policies
@@ -261,14 +262,17 @@ def test_key_of_another_tenant_is_a_conflict(storage):
         lambda: storage.messages.send(message(TENANT.get()), key="upgrade"),
         lambda: storage.meshes.add(Mesh(name="a")),
         lambda: storage.meshes.put(Mesh(name="b"), by=[Mesh.name]),
-        lambda: storage.nodes.put(Node(id="a", name=TENANT.get(), ip_address="10.0.0.1")),
+        lambda: storage.nodes.put(Node(id=NODE, name=TENANT.get(), ip_address="10.0.0.1")),
         lambda: storage.repository(Site).put(Site(name="a")),
         lambda: storage.repository(Site).put_many([Site(name="b"), Site(name="c")]),
     ]
-    for write in writes:
+    accepted = []
+    for number, write in enumerate(writes):
         as_tenant("red", write)
-        with TENANT.set("blue"), pytest.raises((AlreadyExistsError, ConflictError)):
-            write()
+        with suppress(AlreadyExistsError, ConflictError):
+            as_tenant("blue", write)
+            accepted.append(number)
+    assert accepted == []
 
 
 def test_row_that_names_another_tenant_is_invalid(storage):
