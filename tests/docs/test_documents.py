@@ -105,11 +105,12 @@ WALKTHROUGHS = {
     "guide.md",
     "long-polling.md",
     "scale-out.md",
+    "tenants.md",
     "websockets.md",
 }
 """The pages whose blocks share files or a server. Each has its own test."""
-CHANGES_PROCESS = re.compile(r"^class \w+\((Base|Node)\)|^@event.listens_for\(Engine, .begin", re.MULTILINE)
-"""Matches the examples that need a subprocess, because their model or tenant listener would stay registered."""
+CHANGES_PROCESS = re.compile(r"^class \w+\((Base|Node)\)", re.MULTILINE)
+"""Matches the examples that need a subprocess, because their model would stay registered."""
 END_OF_BLOCK = "--- end of block ---"
 RUNNABLE = [block for block in BLOCKS if block.language != "text" and not {"no-run", "recipe"} & {*block.options}]
 

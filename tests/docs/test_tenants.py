@@ -1,132 +1,69 @@
-"""Follow docs/tenants.md in a project that has Alembic revisions and uses the library's fixtures."""
+"""Build the project of docs/tenants.md from its code blocks, and run it."""
 
-import re
-
+import psycopg
 import pytest
+from sqlalchemy import make_url
 
-from tests.docs.conftest import DOCS, run
-from tests.docs.test_documents import section
+from mesh_storage import MeshStorage, schema
+from tests.docs.conftest import run
+from tests.docs.test_documents import RUNNABLE, save_program
 
-PAGE = (DOCS / "tenants.md").read_text()
-APPLICATION = """
-from contextvars import ContextVar
-
-from sqlalchemy import Engine, event, text
-from sqlalchemy.orm import Mapped, mapped_column
-
-from mesh_storage.models import Base
-
-{constant}
-tenant = ContextVar("tenant", default="")
-
-
-class Quota(Base):
-    __tablename__ = "quotas"
-
-    owner: Mapped[str] = mapped_column("tenant", primary_key=True, server_default=text(TENANT), {default})
-    name: Mapped[str] = mapped_column(primary_key=True)
-    amount: Mapped[int]
-
-
-class QuotaWithoutDefault(Base):
-    __tablename__ = "other_quotas"
-
-    tenant: Mapped[str] = mapped_column(primary_key=True, server_default=text(TENANT))
-    name: Mapped[str] = mapped_column(primary_key=True)
-
-
-{listener}
-"""
 ENVIRONMENT = """
 from alembic import context
 
-from app import Base
+from db import models
 from mesh_storage import schema
 
-schema.run_migrations(context, Base.metadata)
+schema.run_migrations(context, models.Base.metadata)
 """
-REVISION = """
-from alembic import op
+RUN_THE_TASK = """
+import threading
 
-from app import TENANT, Quota, QuotaWithoutDefault
+from app import clean_up, list_tenants
+from db import ApiKey, storage, tenant
 
-revision = "tenants"
-down_revision = None
-
-
-def upgrade():
-    Quota.__table__.create(op.get_bind())
-    QuotaWithoutDefault.__table__.create(op.get_bind())
-    op.execute(f"ALTER TABLE nodes ADD tenant text NOT NULL DEFAULT {TENANT}")
-    op.execute("ALTER TABLE nodes ENABLE ROW LEVEL SECURITY")
-    op.execute(f"CREATE POLICY own ON nodes USING (tenant = {TENANT})")
-"""
-TESTS = """
-import psycopg
-from alembic import command
-from alembic.config import Config
-from sqlalchemy import make_url
-
-from app import Quota, QuotaWithoutDefault, tenant
-from mesh_storage import AlreadyExistsError, MeshStorage, Node, schema
-
-pytest_plugins = ["mesh_storage.testing"]
-{constant}
-{fixture}
-
-@pytest.fixture(scope="session")
-def mesh_storage_prepare():
-    def prepare(url):
-        with psycopg.connect(url) as connection:
-            connection.execute("CREATE ROLE service")
-        schema.grants(url, service="service", apply=True)
-        command.upgrade(Config("alembic.ini"), "head")
-
-    return prepare
+storage.repository(ApiKey).add_many([ApiKey(digest=name.encode(), organization=name) for name in ("red", "blue")])
+stop = threading.Event()
 
 
-def test_only_a_superuser_sees_the_node_of_another_tenant(tenant_storage, mesh_storage):
-    tenant.set("red")
-    tenant_storage.nodes.add(Node(name="red/gw-1", ip_address="10.0.0.1"))
-    assert tenant_storage.nodes.count() == 1
-    tenant.set("blue")
-    assert tenant_storage.nodes.count() == 0
-    assert mesh_storage.nodes.count() == 1
+def work(uow):
+    clean_up(uow)
+    print(tenant.get())
+    stop.set()
 
 
-def test_put_needs_a_python_default_for_its_key(tenant_storage):
-    tenant.set("red")
-    for amount in (1, 2):
-        tenant_storage.repository(Quota).put(Quota(name="nodes", amount=amount))
-    assert [quota.amount for quota in tenant_storage.repository(Quota).list()] == [2]
-
-    others = tenant_storage.repository(QuotaWithoutDefault)
-    others.put(QuotaWithoutDefault(name="nodes"))
-    with pytest.raises(AlreadyExistsError):
-        others.put(QuotaWithoutDefault(name="nodes"))
+storage.every("clean-up", 60, work, tenants=list_tenants, stop=stop)
 """
 
 
 @pytest.mark.heavy
 @pytest.mark.guarantee(name="manual")
-def test_listener_isolates_tenants_in_a_project_with_alembic_and_fixtures(tmp_path, monkeypatch):
-    monkeypatch.delenv(
-        "MESH_STORAGE_TEST_URL", raising=False
-    )  # The project creates a role, so it needs its own server.
-    application = APPLICATION.format(
-        constant=re.search(r"^TENANT = .*", PAGE, re.MULTILINE)[0],
-        default=re.search(r"`(default=.*?)`", PAGE)[1],
-        listener=re.search(r"@event\.listens_for.*\ndef .*\n(?:    .*\n)+", PAGE)[0],
-    )
-    constant = re.search(r"^AS_SERVICE = .*", PAGE, re.MULTILINE)[0]
-    fixture = section("tenants.md", "Test the isolation").split("```")[1].removeprefix("python continued")
-    assert run("alembic", "init", "migrations", cwd=tmp_path)[0] == 0
-    (tmp_path / "app.py").write_text(application)
-    (tmp_path / "migrations/env.py").write_text(ENVIRONMENT)
-    (tmp_path / "migrations/versions/tenants.py").write_text(REVISION)
-    (tmp_path / "test_project.py").write_text(TESTS.format(constant=constant, fixture=fixture))
+def test_project_migrates_serves_and_erases_tenants(tmp_path, monkeypatch):
+    # The project creates a role, so it needs its own server.
+    monkeypatch.delenv("MESH_STORAGE_TEST_URL", raising=False)
 
-    status, said = run("alembic", "upgrade", "head", cwd=tmp_path, MESH_STORAGE_URL="memory:")
-    assert status == 0, said
-    _, said = run("python", "-m", "pytest", cwd=tmp_path)
-    assert "= 2 passed" in said, said
+    def succeed(*command, url=""):
+        status, said = run(*command, cwd=tmp_path, MESH_STORAGE_URL=url or owner.url)
+        assert status == 0, said
+        return said
+
+    with MeshStorage.open("memory:") as owner, psycopg.connect(owner.url, autocommit=True) as connection:
+        connection.execute("CREATE ROLE service")
+        schema.grants(owner.url, service="service", apply=True)
+        succeed("alembic", "init", "migrations")
+        (tmp_path / "migrations/env.py").write_text(ENVIRONMENT)
+        db, *others = [block for block in RUNNABLE if block.document == "tenants.md"]
+        save_program(db, tmp_path)
+        succeed("alembic", "revision", "--autogenerate", "--rev-id", "tables")
+        for block in others:
+            save_program(block, tmp_path)
+        succeed("alembic", "upgrade", "head")
+        succeed("alembic", "check")
+
+        as_service = (
+            make_url(owner.url).update_query_dict({"options": "-crole=service"}).render_as_string(hide_password=False)
+        )
+        assert sorted(succeed("python", "-c", RUN_THE_TASK, url=as_service).split()) == ["blue", "red"]
+        succeed("python", "-c", "import example, controller, erase", url=as_service)
+        assert connection.execute("SELECT destination FROM mesh_routing_table").fetchall() == [("blue/default",)]
+        assert "= 1 passed" in succeed("python", "-m", "pytest", "test_app.py")

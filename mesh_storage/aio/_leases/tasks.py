@@ -173,7 +173,7 @@ class AsyncTaskLoop:
         except Exception as error:
             if _is_of_wrong_kind(error):
                 raise
-            self._log_failure(error, f", attempt {schedule.failures + 1}", attempts=schedule.failures + 1)
+            self._log_failure(error, schedule.failures + 1)
             # The error's text may contain a secret, and the shared state is widely readable.
             reason = f"{type(error).__name__} at {find_raise_location(error)}"
             *_, now = await self._read_schedule()
@@ -213,7 +213,7 @@ class AsyncTaskLoop:
             except Exception as error:
                 if _is_of_wrong_kind(error):
                     raise
-                self._log_failure(error, f" for tenant {tenant!r}", tenant=str(tenant))
+                self._log_failure(error, 1, str(tenant))
 
     async def _read_schedule(self) -> tuple[TaskSchedule, int, float]:
         """Return the schedule, its row version and the database's time. A new task is due, and has the version 0."""
@@ -271,7 +271,8 @@ class AsyncTaskLoop:
                 extra={"event": "task", "task": self._name, "duration_s": self._slow_s},
             )
 
-    def _log_failure(self, error: Exception, occasion: str, **fields: object) -> None:
+    def _log_failure(self, error: Exception, attempts: int, tenant: str | None = None) -> None:
+        occasion = f", attempt {attempts}" if tenant is None else f" for tenant {tenant!r}"
         raised_at = find_raise_location(error)
         message = find_own_message(error)
         logger.warning(
@@ -284,7 +285,8 @@ class AsyncTaskLoop:
             extra={
                 "event": "task",
                 "task": self._name,
-                **fields,
+                "attempts": attempts,
+                "tenant": tenant,
                 "error": type(error).__name__,
                 "raised_at": raised_at,
             },
