@@ -9,7 +9,7 @@ from mesh_storage._mapping.table_sql import values_by_key
 from mesh_storage._postgres.statement import Plan, Statement, split_arrays
 from mesh_storage.aio._kv import AsyncVersionedRepository
 from mesh_storage.aio._postgres.pipelines import fetch_in_parts
-from mesh_storage.errors import InvalidInputError
+from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.models import JSON, RoutingEntry
 
 # A single statement sees a consistent snapshot of the table.
@@ -33,21 +33,22 @@ _LOCK_PREFIX = Statement(
 )
 # The planner expects few elements in the array, so it always puts them in a hash table. The parameter must not be named
 # `:key`, because the library's session would mistake it for the primary keys of the deleted rows.
-_DELETE_OTHERS = Statement(
-    "DELETE FROM mesh_routing_table WHERE destination NOT IN (SELECT unnest(:kept))", kept="text[]"
-)
-_DELETE_OTHERS_IN_RANGE = Statement(
-    f"DELETE {ROUTING_TABLE.in_range} AND destination NOT IN (SELECT unnest(:kept))", plan=Plan.LISTING, kept="text[]"
-)
-# Routes are compared as text, because 1 and 1.0 are equal in jsonb. The server tests the condition before the policies,
-# so another tenant's equal route would count as stored. Updating a hidden row raises an error instead.
+_DELETE = """
+    WITH deleted AS (DELETE {} destination NOT IN (SELECT unnest(:kept)))
+    SELECT row_security_active('mesh_routing_table')
+"""
+_DELETE_OTHERS = Statement(_DELETE.format("FROM mesh_routing_table WHERE"), kept="text[]")
+_DELETE_OTHERS_IN_RANGE = Statement(_DELETE.format(f"{ROUTING_TABLE.in_range} AND"), plan=Plan.LISTING, kept="text[]")
+# Routes are compared as text, because 1 and 1.0 are equal in jsonb.
 _PUT_CHANGED = ROUTING_TABLE.of_many(
-    f"""
-    {ROUTING_TABLE.upsert_many} WHERE entry.route::text IS DISTINCT FROM excluded.route::text
-    OR (SELECT row_security_active('mesh_routing_table')) AND NOT EXISTS (
-        SELECT FROM mesh_routing_table AS visible WHERE visible.destination = excluded.destination OFFSET 0
-    )
-    """  # noqa: S608 - constant SQL
+    f"{ROUTING_TABLE.upsert_many} WHERE entry.route::text IS DISTINCT FROM excluded.route::text"
+)
+_FIND_HIDDEN = Statement(
+    """
+    SELECT FROM unnest(:kept) AS name
+    WHERE NOT EXISTS (SELECT FROM mesh_routing_table WHERE destination = name OFFSET 0) LIMIT 1
+    """,
+    kept="text[]",
 )
 
 
@@ -78,6 +79,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
         Unchanged routes are not rewritten. Without a prefix, other writers wait for the commit.
 
         Raises:
+            AlreadyExistsError: A destination belongs to another tenant.
             InvalidInputError: A destination does not start with `prefix`.
         """
         transaction = self._transaction
@@ -88,11 +90,20 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
             raise InvalidInputError(message, field="routes")
         self._accept_edits(routes, ["route"])
         await self._lock(prefix)
-        await transaction.execute(
+        ((has_policy,),) = await transaction.fetch_all(
             _DELETE_OTHERS_IN_RANGE if prefix else _DELETE_OTHERS, {"kept": arrays["key"], **bounds}
         )
-        if routes:
-            await fetch_in_parts(transaction, _PUT_CHANGED, split_arrays(arrays, ["value"]))
+        if not routes:
+            return
+        written = await fetch_in_parts(transaction, _PUT_CHANGED, split_arrays(arrays, ["value"]))
+        # The server skips an equal route before it checks the policies, even if that route is another tenant's.
+        if (
+            has_policy
+            and len(written) < len(routes)
+            and await transaction.execute(_FIND_HIDDEN, {"kept": arrays["key"]})
+        ):
+            message = "a destination belongs to another tenant; use destinations that are unique across tenants"
+            raise transaction.fail(AlreadyExistsError(message, field="routes"))
 
     async def delete_prefix(self, prefix: str) -> int:
         """Delete the routes whose destination starts with `prefix`, and return how many were deleted.
