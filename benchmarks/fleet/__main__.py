@@ -126,7 +126,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         choices=FEATURES,
         default=[],
         help="turn on these features together, and skip the broadcast; sentry uses Sentry's default integrations "
-        "without tracing, tenants creates a role, so it excludes --url, and listener selects the tenants with a listener",
+        "without tracing, tenants creates a role, so it excludes --url, and listener makes it use a listener",
     )
     add(
         "--tenants",
@@ -234,6 +234,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error("--soak restarts its own server under the library: omit --url and --service")
     _check_cluster_options(parser, given)
     _check_service_options(parser, given)
+    _check_tenant_options(parser, given)
     return given
 
 
@@ -252,6 +253,13 @@ def _check_service_options(parser: argparse.ArgumentParser, given: argparse.Name
         parser.error("--latency must be at least 0, and excludes --url and --workers")
     if given.http and given.workers:
         parser.error("--http runs on one server: omit --workers")
+    if given.roll and (given.http or given.workers or given.json or given.service != ["library"] or not given.nodes):
+        parser.error("--roll needs --nodes, and excludes --http, --workers, --json and --service")
+    if given.soak and given.http == 1:
+        parser.error("a rolling restart needs a second process: pass --http 2")
+
+
+def _check_tenant_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
     if "tenants" not in given.features and (given.tenants != [Plan.tenants] or "listener" in given.features):
         parser.error("--tenants and the feature listener need the feature tenants")
     if min(given.tenants) < 0:
@@ -260,10 +268,6 @@ def _check_service_options(parser: argparse.ArgumentParser, given: argparse.Name
         parser.error("the tasks of --http need open(tenant=): omit the feature listener")
     if "tenants" in given.features and given.url:
         parser.error("the feature tenants creates a role, so it needs its own server: omit --url")
-    if given.roll and (given.http or given.workers or given.json or given.service != ["library"] or not given.nodes):
-        parser.error("--roll needs --nodes, and excludes --http, --workers, --json and --service")
-    if given.soak and given.http == 1:
-        parser.error("a rolling restart needs a second process: pass --http 2")
 
 
 def _check_cluster_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:

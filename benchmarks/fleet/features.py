@@ -5,7 +5,7 @@ import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, cast
 
 import psycopg
 from sqlalchemy import Connection, Engine, String, bindparam, event, make_url, text
@@ -60,7 +60,7 @@ def prepare_database(url: str, plan: Plan) -> str:
             for table in _NODE_COLUMNS:
                 connection.execute(_OWN_POLICY.format(table=table, current=_CURRENT_TENANT))
         else:
-            schema.isolate_tenants(connection)
+            schema.isolate_tenants(cast("Any", connection))  # It needs only `execute` of Alembic's `op`.
     schema.grants(url, service=_ROLE, tables=["node_tokens"] if "tokens" in plan.features else [], apply=True)
     return make_url(url).update_query_dict({"user": _ROLE}).render_as_string()
 

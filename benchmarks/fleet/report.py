@@ -174,8 +174,8 @@ class Result:
         transport = self.plan.transport
         http = {0: "", 1: f", {transport}"}.get(self.plan.http, f", {self.plan.http} {transport} processes")
         latency = f", database {self.plan.latency_ms:g} ms away" if self.plan.latency_ms else ""
-        names = {"tenants": f"{self.plan.tenants:,} tenants"}
-        features = "".join(f" + {names.get(feature, feature)}" for feature in self.plan.features)
+        labels = {"tenants": f"{self.plan.tenants:,} tenants"}
+        features = "".join(f" + {labels.get(feature, feature)}" for feature in self.plan.features)
         return f"{_NAMES[self.plan.service]}{http}{features}{key}{processes}{workers}{direct}{latency}{soak}"
 
     def format_cells(self) -> dict[str, str]:

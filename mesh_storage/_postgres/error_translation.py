@@ -185,7 +185,7 @@ def translate(error: Exception) -> MeshStorageError:
     if isinstance(error, sqlalchemy.exc.DBAPIError) and isinstance(error.orig, Exception):
         return translate(error.orig)
     if isinstance(error, psycopg.Error):
-        return _translate_psycopg(error)
+        return _translate_tenant_error(error) or _translate_psycopg(error)
     if isinstance(error, sqlalchemy.exc.StatementError) and isinstance(error.orig, (TypeError, ValueError)):
         return InvalidInputError("a parameter of the statement has the wrong type or value")
     if isinstance(error, sqlalchemy.exc.StatementError) and isinstance(error.orig, sqlalchemy.exc.InvalidRequestError):
@@ -248,8 +248,6 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
             f"of work. PostgreSQL reports {error.diag.message_primary!r} (SQLSTATE {sqlstate})",
             sqlstate=sqlstate,
         )
-    if (of_tenant := _translate_tenant_error(error, sqlstate)) is not None:
-        return of_tenant
     source = error.diag.source_function
     if source == "ReportConnectionError" or (sqlstate == INTERNAL_ERROR and source in _WORKER_FAILED):
         return UnavailableError(
@@ -274,7 +272,8 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     return kind(message, field=field, sqlstate=sqlstate, constraint=constraint)
 
 
-def _translate_tenant_error(error: psycopg.Error, sqlstate: str) -> MeshStorageError | None:
+def _translate_tenant_error(error: psycopg.Error) -> MeshStorageError | None:
+    sqlstate = error.sqlstate
     message = error.diag.message_primary or ""
     if sqlstate == _UNDEFINED_OBJECT and UNSELECTED in message:
         return ConfigurationError(

@@ -71,7 +71,7 @@ class Tenancy:
         return True
 
     def begin_service_cleanup(self) -> bool:
-        """Return True if `maintain` should also delete the expired leases that the service's dead processes have left."""
+        """Return True if `maintain` should also delete the expired leases of the service, which has no tenant."""
         if now() < self._cleanup_at or not self.policies.admits_service:
             return False
         self._cleanup_at = now() + _CLEANUP_INTERVAL_S
@@ -90,7 +90,7 @@ def missing_tenant(tables: Iterable[str]) -> ConfigurationError:
 
 
 class TenantBinding:
-    """The tenant of something that outlasts a call. It is the one at its creation or, if there is none, its first use."""
+    """The tenant of something that outlasts a call. It is that of its creation, or else of its first use."""
 
     __slots__ = ("_is_suspended", "_is_used", "_subject", "_tenancy", "tenant")
 

@@ -20,7 +20,10 @@ _POLICIES = """
 """
 # Permissive policies add up, so one that admits every row defeats all others except the restrictive ones.
 _IS_DEFEATED = """
-    EXISTS (SELECT FROM policies WHERE polrelid = t.oid AND applies AND polpermissive AND polcmd = '*' AND condition = 'true')
+    EXISTS (
+        SELECT FROM policies WHERE polrelid = t.oid AND applies AND polpermissive
+        AND polcmd = '*' AND condition = 'true'
+    )
     AND NOT EXISTS (SELECT FROM policies WHERE polrelid = t.oid AND applies AND NOT polpermissive AND is_of_tenant)
 """
 POLICIES = Statement(

@@ -6,7 +6,7 @@ from functools import partial
 
 from mesh_storage import health, schema
 from mesh_storage._postgres.replication import ServerState
-from mesh_storage._postgres.tenancy import NotIsolatedError, Tenancy
+from mesh_storage._postgres.tenancy import NotIsolatedError
 from mesh_storage._postgres.tenant_policies import LEAKING_VIEWS, POLICIES, Policies
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.tenants import NO_TENANT
@@ -79,8 +79,7 @@ async def _query_primary(pool: AsyncPool, timeout: float, *, with_position: bool
                     broken=tuple(broken) if tables.revision == facts.head else (),
                     missing_indexes=tuple(missing_indexes) if tables.revision == facts.head else (),
                 )
-                if pool.tenancy is not None:
-                    facts = await _add_tenant_facts(transaction, pool.tenancy, facts)
+                facts = await _add_tenant_facts(transaction, facts)
                 if may_have_api_roles:
                     ((exposed, roles),) = await transaction.fetch_all(health.EXPOSED)
                     facts = replace(facts, exposed_tables=tuple(exposed), exposed_to=tuple(roles))
@@ -105,7 +104,10 @@ async def _query_primary(pool: AsyncPool, timeout: float, *, with_position: bool
     return facts, primary
 
 
-async def _add_tenant_facts(transaction: AsyncTransaction, tenancy: Tenancy, facts: Health) -> Health:
+async def _add_tenant_facts(transaction: AsyncTransaction, facts: Health) -> Health:
+    tenancy = transaction.pool.tenancy
+    if tenancy is None:
+        return facts
     (row,) = await transaction.fetch_all(POLICIES)
     tenancy.update(Policies(*row))
     views = tuple(name for (name,) in await transaction.fetch_all(LEAKING_VIEWS))

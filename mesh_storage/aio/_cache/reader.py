@@ -202,7 +202,7 @@ class AsyncReader:
         await self._entries.close()
 
     def _may_share(self, read: CachedRead) -> bool:
-        """Return False if a tenant, an engine listener or a Session filter could give another caller a different result."""
+        """Return False if a tenant, an engine listener or a Session filter could give another caller other rows."""
         is_filtered = read.aggregate in ("meshes", "nodes", "routes") and any(self._pool.sessions.by_call[READS])
         return not is_filtered and self._pool.allow_sharing()
 

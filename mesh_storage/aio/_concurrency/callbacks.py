@@ -36,7 +36,7 @@ async def call_work[**P, T](work: Callable[P, Awaitable[T]], *args: P.args, **kw
     return await working
 
 
-async def call_for_result[T](function: Callable[[], Awaitable[T] | T]) -> T:
+async def call_for_result(function: Callable[[], object]) -> object:
     """Call a function, and await its result if that is awaitable."""
     result = function()
     return await result if inspect.isawaitable(result) else result

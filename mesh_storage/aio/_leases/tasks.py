@@ -195,7 +195,7 @@ class AsyncTaskLoop:
     async def _run_for_tenants(
         self, lease: AsyncLease, options: TransactionOptions, tenancy: Tenancy, list_tenants: Callable[[], Any]
     ) -> None:
-        """Call the work as each tenant. A retry of the whole run would affect the others, so a failure is only logged."""
+        """Call the work as each tenant. A failure is only logged, because a retry would affect the others too."""
 
         async def run_as(tenant: object) -> None:
             if not to_tenant_name(tenant):

@@ -47,8 +47,6 @@ async def acting_as(transaction: AsyncTransaction, owner: Tenant | None) -> Asyn
 
 async def fetch_as_tenants(transaction: AsyncTransaction, steps: Sequence[TenantStep]) -> list[list[Row]]:
     """Execute each statement as its tenant, in one round trip. The transaction must have no session."""
-    if not steps:
-        return []
     before: tuple[bytes, ...] = ()
     if not transaction.options.read_only:
         transaction.require_transaction()

@@ -243,11 +243,13 @@ def test_variable_of_a_handler_reaches_the_listeners_of_its_commit(mesh_storage_
         TENANT.set("red")
         uow.session.execute(text("SELECT 1"))
 
-    with listening("before_commit", lambda _: seen.append(TENANT.get(None)), sessions):
-        with MeshStorage.open(mesh_storage_url, session_class=sessions) as storage:
-            storage.messages.send(message(1))
-            seen.clear()
-            storage.consume("b", handle, stop=stop)
+    with (
+        listening("before_commit", lambda _: seen.append(TENANT.get(None)), sessions),
+        MeshStorage.open(mesh_storage_url, session_class=sessions) as storage,
+    ):
+        storage.messages.send(message(1))
+        seen.clear()
+        storage.consume("b", handle, stop=stop)
     assert seen == ["red"]
 
 

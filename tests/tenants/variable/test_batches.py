@@ -125,15 +125,19 @@ def test_deferred_trigger_runs_as_its_rows_tenant(open_storage, service_url, raw
 
 def test_local_setting_of_a_trigger_reaches_no_other_tenant(open_storage, service_url, raw):
     body = """
-        NEW.value := coalesce(nullif(current_setting('app.cached', true), ''), set_config('app.cached', NEW.tenant, true));
+        NEW.value := coalesce(
+            nullif(current_setting('app.cached', true), ''), set_config('app.cached', NEW.tenant, true)
+        );
         RETURN NEW;
     """
-    with trigger(raw, body, "TRIGGER cache BEFORE INSERT ON mesh_state FOR EACH ROW"):
-        with open_storage(service_url, pool_size=2) as storage:
-            outcomes(
-                storage,
-                [calling(tenant, storage.state.put, f"{tenant}-{n}", b"") for tenant in TENANTS for n in range(2)],
-            )
+    with (
+        trigger(raw, body, "TRIGGER cache BEFORE INSERT ON mesh_state FOR EACH ROW"),
+        open_storage(service_url, pool_size=2) as storage,
+    ):
+        outcomes(
+            storage,
+            [calling(tenant, storage.state.put, f"{tenant}-{n}", b"") for tenant in TENANTS for n in range(2)],
+        )
     rows = raw.execute(
         "SELECT tenant, convert_from(value, 'UTF8'), count(DISTINCT xmin::text) FROM mesh_state GROUP BY 1, 2"
     )

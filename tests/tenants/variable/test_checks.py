@@ -81,7 +81,7 @@ def test_policy_may_read_the_setting_in_a_function(service_url, raw):
 def test_lazy_storage_repeats_the_check_until_it_passes(mesh_storage_url, service):
     with MeshStorage.open(service.url(mesh_storage_url), tenant=TENANT, lazy=True) as storage:
         for _ in range(2):
-            with pytest.raises(ConfigurationError, match="no table .* has a tenant policy"):
+            with pytest.raises(ConfigurationError, match=r"no table .* has a tenant policy"):
                 as_tenant("red", storage.nodes.count)
         assert "isolate_tenants" in storage.health().advice[0]
         with migrating(mesh_storage_url) as op:

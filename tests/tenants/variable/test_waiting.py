@@ -97,11 +97,11 @@ def test_replica_reads_as_the_tenant_unless_its_role_sees_all(programs):
         with (
             MeshStorage.open(settings=settings, tenant=TENANT) as storage,
             storage.begin(read_only=True, replica=True) as uow,
+            TENANT.set("red"),
         ):
-            with TENANT.set("red"):
-                direct = storage.with_options(replica=True).state.list()
-                assert [entry.key for entry in (*direct, *uow.state.list())] == ["red", "red"]
-                return uow.session.connection().exec_driver_sql("SELECT pg_is_in_recovery()").scalar()
+            direct = storage.with_options(replica=True).state.list()
+            assert [entry.key for entry in (*direct, *uow.state.list())] == ["red", "red"]
+            return uow.session.connection().exec_driver_sql("SELECT pg_is_in_recovery()").scalar()
 
     with deployed(programs, standbys=1) as servers:
         execute(servers.primary, "CREATE ROLE service")
