@@ -38,6 +38,7 @@ _KEYS = f"""
 # see then counts as another tenant's.
 _CHECK = f"""
     DECLARE
+        may_defer boolean;  -- It is NULL if the table has no foreign key.
         foreign_key record;
         caller text := current_setting('app.tenant', true);
         is_hidden boolean;
@@ -46,10 +47,11 @@ _CHECK = f"""
         query text;
         is_violated boolean;
     BEGIN
-        IF TG_WHEN = 'BEFORE' THEN
-            IF EXISTS (SELECT FROM pg_constraint WHERE conrelid = TG_RELID AND contype = 'f' AND condeferrable) THEN
-                PERFORM set_config(TG_ARGV[0], 'on', true);
-            END IF;
+        SELECT bool_or(condeferrable) INTO may_defer FROM pg_constraint WHERE conrelid = TG_RELID AND contype = 'f';
+        IF TG_WHEN = 'BEFORE' AND may_defer THEN
+            PERFORM set_config(TG_ARGV[0], 'on', true);
+        END IF;
+        IF TG_WHEN = 'BEFORE' OR may_defer IS NULL THEN
             RETURN NULL;
         END IF;
         FOR foreign_key IN {_KEYS} LOOP
