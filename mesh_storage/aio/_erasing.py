@@ -81,8 +81,10 @@ class AsyncErasure:
     async def _erase_group(self, group: Group) -> None:
         referrers: dict[Address, list[Address]] = {}
         for key in group.inner_keys:
-            for row in await self._scan(erasing.build_reference_scan(key)):
-                referrers.setdefault((key.parent, *row[:2]), []).append((key.child, *row[2:]))
+            references = await self._scan(erasing.build_reference_scan(key))
+            for parent_partition, parent_ctid, child_partition, child_ctid in references:
+                parent = (key.parent, parent_partition, parent_ctid)
+                referrers.setdefault(parent, []).append((key.child, child_partition, child_ctid))
         for batch in erasing.plan_batches(referrers):
             await self._delete(group, batch)
         for table in group.tables:
