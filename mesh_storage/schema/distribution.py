@@ -21,6 +21,7 @@ from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.migrations import compatibility, frozen_sql, runner
 from mesh_storage.schema.privileges.required import BECOME
 from mesh_storage.schema.sql_helpers import Driver, column, execute, literals, numbers, quoted, rows, translated, value
+from mesh_storage.schema.tenants.references import POLICY
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.schema.triggers.library_tables import (
     DELIVERIES,
@@ -167,6 +168,9 @@ _USER_OBJECT_CHECKS = {
     "{} has no primary key: add it again": """
         SELECT {messages}::oid::regclass::text
         WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = {messages}::oid AND indisprimary)
+    """,
+    "{} has the policy of isolate_tenants, which does not support Citus: see docs/tenants.md": f"""
+        SELECT polrelid::regclass::text FROM pg_policy WHERE polrelid = {{messages}}::oid AND polname = '{POLICY}'
     """,
     "{} has the policy {} with a subquery, which Citus does not support: drop it": """
         SELECT polrelid::regclass::text, polname FROM pg_policy

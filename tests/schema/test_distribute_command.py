@@ -151,6 +151,7 @@ OBSTACLES = {
         'CREATE COLLATION c FROM "C"; ALTER TABLE mesh_node_state ALTER node_id TYPE varchar(64) COLLATE c; '
         "UPDATE pg_collation SET collisdeterministic = false WHERE collname = 'c'"
     ): "mesh_node_state.node_id has a nondeterministic collation, which a distribution column cannot have",
+    "CREATE POLICY mesh_tenant ON mesh_messages USING (true)": "mesh_messages has the policy of isolate_tenants",
     "CREATE VIEW v AS TABLE mesh_deliveries": "rule _RETURN on view v depends on mesh_deliveries.receiver",
     "CREATE RULE r AS ON UPDATE TO mesh_delivery_lanes WHERE old.receiver = 'x' DO ALSO NOTHING": (
         "rule r on table mesh_delivery_lanes depends on mesh_delivery_lanes.receiver, whose type will change: drop it"

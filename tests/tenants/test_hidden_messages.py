@@ -67,7 +67,7 @@ def test_maintain_command_warns_only_if_policies_apply_to_its_role(tenant_url, m
         command = [sys.executable, "-m", "mesh_storage", "maintain", "--url", url]
         return subprocess.run(command, capture_output=True, text=True, check=True).stderr
 
-    assert "BYPASSRLS" in maintain(tenant_url)
+    assert "or as the owner of the tables" in maintain(tenant_url)
     assert maintain(mesh_storage_url) == ""
 
 
