@@ -3,9 +3,26 @@
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
-from mesh_storage import _erasing as erasing
 from mesh_storage._citus.shard_map import IS_DISTRIBUTED
-from mesh_storage._erasing import Address, Batch, Group, Key, Table
+from mesh_storage._erasing import (
+    KEYS,
+    SCAN_SIZE,
+    SELECT_TENANT,
+    SETTINGS,
+    TABLES,
+    WRITE_COUNTS,
+    Address,
+    Batch,
+    Group,
+    Key,
+    Table,
+    build_deletion,
+    build_reference_scan,
+    build_scan,
+    find_cascade,
+    group_tables,
+    plan_batches,
+)
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.tenants import TenantName, build_tenant, to_tenant_name
@@ -57,15 +74,15 @@ class AsyncErasure:
         context = AsyncUnitOfWorkContext(self._storage, self._pool, options)
         async with context:
             # An application's listener runs after BEGIN, and may have selected its caller's tenant.
-            await context.transaction.execute(erasing.SELECT_TENANT, {"tenant": self._tenant})
+            await context.transaction.execute(SELECT_TENANT, {"tenant": self._tenant})
             yield context.transaction
 
     async def _read_catalog(self) -> tuple[list[Table], list[Group]]:
         async with self._begin() as transaction:
-            ((selected, counts_writes),) = await transaction.fetch_all(erasing.SETTINGS)
+            ((selected, counts_writes),) = await transaction.fetch_all(SETTINGS)
             ((is_distributed,),) = await transaction.fetch_all(IS_DISTRIBUTED)
-            tables = [Table(*row) for row in await transaction.fetch_all(erasing.TABLES)]
-            keys = [Key(*row) for row in await transaction.fetch_all(erasing.KEYS)]
+            tables = [Table(*row) for row in await transaction.fetch_all(TABLES)]
+            keys = [Key(*row) for row in await transaction.fetch_all(KEYS)]
         if is_distributed:
             raise ConfigurationError("erase_tenant does not support Citus; delete the tenant's rows with SQL")
         if not tables:
@@ -76,25 +93,25 @@ class AsyncErasure:
             raise ConfigurationError("a listener selects another tenant for each statement; select the one to erase")
         if not counts_writes:
             raise ConfigurationError("erase_tenant cannot protect the rows of other tenants; turn on track_counts")
-        return tables, erasing.group_tables([table.sql_name for table in tables], keys)
+        return tables, group_tables([table.sql_name for table in tables], keys)
 
     async def _erase_group(self, group: Group) -> None:
         referrers: dict[Address, list[Address]] = {}
         for key in group.inner_keys:
-            references = await self._scan(erasing.build_reference_scan(key))
+            references = await self._scan(build_reference_scan(key))
             for parent_partition, parent_ctid, child_partition, child_ctid in references:
                 parent = (key.parent, parent_partition, parent_ctid)
                 referrers.setdefault(parent, []).append((key.child, child_partition, child_ctid))
-        for batch in erasing.plan_batches(referrers):
+        for batch in plan_batches(referrers):
             await self._delete(group, batch)
         for table in group.tables:
             has_more = True
             while has_more:
                 deleted_before = self._counts[table]
-                batches = await self._scan(erasing.build_scan(table))
+                batches = await self._scan(build_scan(table))
                 for partition, ctids, _ in batches:
                     await self._delete(group, {(table, partition): [ctids]})
-                was_cut_off = sum(size for _, _, size in batches) == erasing.SCAN_SIZE
+                was_cut_off = sum(size for _, _, size in batches) == SCAN_SIZE
                 has_more = was_cut_off and self._counts[table] > deleted_before
 
     async def _scan(self, statement: Statement) -> list[Row]:
@@ -103,14 +120,14 @@ class AsyncErasure:
 
     async def _delete(self, group: Group, batch: Batch) -> None:
         self._found_in.update(table for table, _ in batch)
-        statement, parameters = erasing.build_deletion(batch)
+        statement, parameters = build_deletion(batch)
         guarded = {"ids": sorted({partition for key in group.guarded_keys for partition in key.partitions})}
         async with self._begin() as transaction:
-            before = await transaction.fetch_all(erasing.WRITE_COUNTS, guarded)
+            before = await transaction.fetch_all(WRITE_COUNTS, guarded)
             (counts,) = await transaction.fetch_all(statement, {**parameters, "tenant": self._tenant})
-            after = await transaction.fetch_all(erasing.WRITE_COUNTS, guarded)
+            after = await transaction.fetch_all(WRITE_COUNTS, guarded)
             deleted = {partition: count for (_, partition), count in zip(batch, counts, strict=True)}
-            if key := erasing.find_cascade(group, deleted, before, after):
+            if key := find_cascade(group, deleted, before, after):
                 raise MissingReferenceError(
                     f"another tenant's row in {key.child} refers to a row of {key.parent} that would be deleted; "
                     "remove that reference, and call erase_tenant again"
