@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import psycopg
 
 from mesh_storage._postgres.batches import Batch
-from mesh_storage._postgres.statement import Parameters, Plan, Row, Statement, Step
+from mesh_storage._postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 
 
@@ -27,12 +27,15 @@ async def fetch_each(
     transaction: AsyncTransaction, statement: Statement, parameter_sets: list[Parameters]
 ) -> list[list[Row]]:
     """Execute a write once per set of parameters, in a transaction without a session, and return each result."""
-    # `run_each` does not apply the planner settings.
-    if len(parameter_sets) == 1 or statement.plan is not Plan.FREE:
-        return [await transaction.fetch_all(statement, parameters) for parameters in parameter_sets]
     first = await transaction.fetch_all(statement, parameter_sets[0])  # This also begins the transaction.
-    others = await transaction.perform(transaction.connection.run_each, statement, parameter_sets[1:])
-    return [first, *others]
+    others = Batch(statement, [statement.numbered.values(parameters) for parameters in parameter_sets[1:]])
+
+    async def send(_statement: Statement) -> None:
+        while not others.is_complete:
+            await transaction.connection.run_batches([others], ())
+
+    await transaction.perform(send, statement)  # The error of a timeout names the tables of this argument.
+    return [first, *others.results]
 
 
 async def fetch_together(transaction: AsyncTransaction, steps: list[Step]) -> list[list[Row]]:
