@@ -25,6 +25,7 @@ class Differences:
     def __init__(self) -> None:
         self._log_texts: dict[Difference, str] = {}
         self._columns: dict[Difference, list[str]] = {}
+        self._tables: dict[Difference, list[str]] = {}
 
     def add(self, description: str, statement: str | None = None, *, may_be_secret: bool = False) -> None:
         """Note a difference once. A statement that `may_be_secret` stays out of logs and error messages."""
@@ -36,6 +37,10 @@ class Differences:
         self.add(description)
         self._columns[Difference(description)] = columns
 
+    def add_empty_tables(self, description: str, tables: list[str]) -> None:
+        self.add(description)
+        self._tables[Difference(description)] = tables
+
     def as_tuple(self) -> tuple[Difference, ...]:
         return tuple(self._log_texts)
 
@@ -45,8 +50,9 @@ class Differences:
     def log(self) -> None:
         for difference, text in self._log_texts.items():
             columns = self._columns.get(difference, [])
+            left_out = self._tables.get(difference, [difference.description])
             logger.warning(
                 "the restored database differs from the backup: %s",
                 text,
-                extra={"event": "restore", "left_out": [difference.description], "columns": columns},
+                extra={"event": "restore", "left_out": left_out, "columns": columns},
             )

@@ -489,7 +489,8 @@ def check_newer_tables(
             "of a newer mesh_storage, or empty these tables first"
         )
     if missing:
-        differences.add(
+        differences.add_empty_tables(
             f"the backup has columns of revision {revision} but lacks that revision's tables {', '.join(missing)}, "
-            "because an earlier release took it; these tables stay empty"
+            "because an earlier release took it; these tables stay empty",
+            [*missing],
         )
