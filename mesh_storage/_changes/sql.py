@@ -213,10 +213,8 @@ class ChangeQuery:
         """
 
     def _is_secured(self) -> str:
-        """Return SQL for whether a policy applies to a library table. Application tables reject such a reader."""
-        tables = [WATCHABLE[watched.name].table.name for watched in self._watched if not watched.is_as_known]
-        conditions = [f"row_security_active(CAST('{table}' AS regclass))" for table in tables]
-        return f"(SELECT {' OR '.join(conditions) or 'false'})"
+        """Return SQL for whether a policy applies to any of the tables."""
+        return f"(SELECT {' OR '.join(table.is_secured for table in self._watched)})"
 
     def _number(self) -> str:
         """Return SQL for the number of logged changes, which is NULL if the columns of any table have changed."""
@@ -331,7 +329,7 @@ def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[st
     return [library_table(name, subclasses.get(name)) for name in WATCHABLE if name in models], app_tables
 
 
-# Keep the keys of other tenants out of the change feed, if a library table has row-level security. The change log
+# Keep the keys of other tenants out of the change feed, if a table has row-level security. The change log
 # lists the keys of all tenants, and a hidden row looks like a deleted one. A reader may therefore learn of a deletion
 # only if it has seen the row before.
 class VisibleKeys:

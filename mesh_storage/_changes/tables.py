@@ -58,6 +58,8 @@ class Watched:
     is_as_known: str = ""
     """The SQL condition that the table's columns have not changed since they were read from the catalog. The condition
     is empty for library tables, whose columns are fixed."""
+    is_secured: str = "false"
+    """SQL for whether row-level security applies to the reader."""
     descriptions: tuple[str, ...] = ()
     """SQL for the table's lines of `table_states.py`."""
 
@@ -103,6 +105,7 @@ def library_table(name: str, model: Any = None) -> Watched:
         key=key,
         version=f"{name}.version" if "version" in table.c else "",
         live=live,
+        is_secured=f"row_security_active(CAST('{table.name}' AS regclass))",
         has_key=f"{key} = changed.key",
         columns=tuple(columns),
         readable=tuple(timestamps.nearest(column) if is_time else column for column, is_time in columns.items()),
@@ -205,8 +208,11 @@ class AppTable(Watched):
         return (dict(zip(self.names, values, strict=True)) for values in zip(*columns, strict=True))
 
 
-def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watched]:
-    """Build the watched tables from the rows of `LOOK_UP`. `names` maps each table name to its model or None."""
+def service_tables(names: Mapping[str, Any], rows: Sequence[Row], *, has_tenant: bool) -> list[Watched]:
+    """Build the watched tables from the rows of `LOOK_UP`. `names` maps each table name to its model or None.
+
+    Only a tenant may watch a table that has a policy. For another reader, a hidden row may become visible unannounced.
+    """
     tables = {name: _CatalogRow(name, *columns) for name, *columns in rows}
     if unknown := [name for name in names if name not in tables]:
         raise InvalidInputError(
@@ -220,10 +226,10 @@ def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watche
         raise SchemaMismatchError(
             f"the primary key of {', '.join(changed)} was changed: call watch_table again, in a migration"
         )
-    if hiding := [table.name for table in tables.values() if table.has_hidden]:
+    if hiding := [table.name for table in tables.values() if table.has_hidden and not has_tenant]:
         raise ConfigurationError(
             f"row-level security hides rows of {', '.join(hiding)} from this role, but watching would reveal their "
-            "changes: use a separate read-only role with BYPASSRLS"
+            "changes: select a tenant with open(tenant=), or use a separate read-only role with BYPASSRLS"
         )
     return [_app_table(table, names[table.name]) for table in tables.values()]
 
@@ -264,8 +270,9 @@ def _app_table(table: _CatalogRow, model: Any) -> AppTable:
         lost=str(table.oid),
         is_as_known=(
             f"{is_same_table} AND {_columns(str(table.oid))} = '{table.columns}' "
-            f"AND NOT row_security_active({table.oid}::oid)"
+            f"AND row_security_active({table.oid}::oid) = {table.has_hidden}"
         ),
+        is_secured=str(table.has_hidden),
         descriptions=(select_description(str(table.oid), content=content),),
         names=tuple(table.names),
         json=tuple(kind in (_JSONB.oid, _JSONB.array_oid) for kind in table.types),

@@ -277,8 +277,8 @@ def _translate_tenant_error(error: psycopg.Error) -> MeshStorageError | None:
     message = error.diag.message_primary or ""
     if sqlstate == _UNDEFINED_OBJECT and UNSELECTED in message:
         return ConfigurationError(
-            "no tenant is selected, but the statement uses an isolated table; set the tenant first (see "
-            "docs/tenants.md)",
+            "no tenant is selected, but the statement uses an isolated table; open the storage with tenant= and set "
+            "that variable, or use PGOPTIONS on the command line (see docs/tenants.md)",
             sqlstate=sqlstate,
         )
     if (sqlstate, error.diag.source_function) != _POLICY_VIOLATED:

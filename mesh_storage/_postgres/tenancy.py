@@ -18,16 +18,14 @@ _CLEANUP_INTERVAL_S = 30.0
 """`maintain` runs once for each tenant, but the service's rows need only one of those calls."""
 
 
-class NotIsolatedError(ConfigurationError):
-    """A storage with tenants has found that the database does not keep them apart."""
-
-
 class Tenancy:
     """The tenants of one storage on one server: the application's variable, and the server's policies."""
 
     def __init__(self, variable: ContextVar[Any]) -> None:
         self.variable = variable
         self.policies = Policies([], [], [], admits_service=False, has_citus=False)
+        self.refusals: list[str] = []
+        """The problems for which the latest new connection was refused."""
         self._has_passed = False
         self._outdated_at = -math.inf
         self._cleanup_at = -math.inf
@@ -53,9 +51,10 @@ class Tenancy:
 
         A migration may create a table before it isolates it. Once the storage runs, that is left to `health`.
         """
-        problems = policies.list_problems()
-        if problems and (policies.ignored or not self._has_passed):
-            raise NotIsolatedError(f"the database does not isolate tenants: {'; also, '.join(problems)}")
+        problems = policies.list_problems() if policies.ignored or not self._has_passed else []
+        self.refusals = problems
+        if problems:
+            raise ConfigurationError(f"the database does not isolate tenants: {'; also, '.join(problems)}")
         self._has_passed = True
         self.update(policies)
 
@@ -84,8 +83,8 @@ class Tenancy:
 
 def missing_tenant(tables: Iterable[str]) -> ConfigurationError:
     return ConfigurationError(
-        f"no tenant is selected, but the call uses {', '.join(sorted(tables))}; set the tenant's context variable "
-        "before the call (see docs/tenants.md)"
+        f"no tenant is selected, but the call uses {', '.join(sorted(tables))}; select one before the call, or "
+        "with PGOPTIONS on the command line (see docs/tenants.md)"
     )
 
 

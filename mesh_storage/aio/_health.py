@@ -6,7 +6,6 @@ from functools import partial
 
 from mesh_storage import health, schema
 from mesh_storage._postgres.replication import ServerState
-from mesh_storage._postgres.tenancy import NotIsolatedError
 from mesh_storage._postgres.tenant_policies import LEAKING_VIEWS, POLICIES, Policies
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.tenants import NO_TENANT
@@ -99,7 +98,7 @@ async def _query_primary(pool: AsyncPool, timeout: float, *, with_position: bool
     except ClosedError:
         raise
     except MeshStorageError as error:
-        problems = (str(error),) if isinstance(error, NotIsolatedError) else ()
+        problems = () if pool.tenancy is None else tuple(pool.tenancy.refusals)
         return replace(unreachable, error=error, tenant_problems=problems), None
     return facts, primary
 

@@ -34,6 +34,23 @@ def work(uow):
 
 storage.every("clean-up", 60, work, tenants=list_tenants, stop=stop)
 """
+RUN_THE_CONTROLLER = """
+import threading
+
+import example
+from controller import control, storage
+
+stop = threading.Event()
+leader = threading.Thread(target=lambda: storage.lead("controller", b"", control, ttl=10, stop=stop))
+leader.start()
+for name in ("red", "blue"):
+    with example.tenant.set(name):
+        next(batch for batch in storage.watch("routing_table") if batch.changes)
+stop.set()
+leader.join()
+
+import erase
+"""
 
 
 @pytest.mark.heavy
@@ -64,6 +81,6 @@ def test_project_migrates_serves_and_erases_tenants(tmp_path, monkeypatch):
             make_url(owner.url).update_query_dict({"options": "-crole=service"}).render_as_string(hide_password=False)
         )
         assert sorted(succeed("python", "-c", RUN_THE_TASK, url=as_service).split()) == ["blue", "red"]
-        succeed("python", "-c", "import example, controller, erase", url=as_service)
+        succeed("python", "-c", RUN_THE_CONTROLLER, url=as_service)
         assert connection.execute("SELECT destination FROM mesh_routing_table").fetchall() == [("blue/default",)]
         assert "= 1 passed" in succeed("python", "-m", "pytest", "test_app.py")

@@ -6,6 +6,7 @@ import socket
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
+from dataclasses import replace
 from typing import Any, Self
 from weakref import WeakMethod
 
@@ -150,9 +151,13 @@ class AsyncTaskLoop:
 
     async def _run_once(self, lease: AsyncLease, schedule: TaskSchedule, version: int, started: float) -> None:
         options = TransactionOptions(fence=lease.fence(self._storage))
+        tenant_failure: str | None = None
 
         async def record_success(uow: AsyncUnitOfWork, transaction: AsyncTransaction) -> None:
-            following = schedule.note_success(self._interval, started, await _read_clock(transaction))
+            ended = await _read_clock(transaction)
+            following = schedule.note_success(self._interval, started, ended)
+            if tenant_failure is not None:
+                following = replace(following, last_failure=ended, last_error=tenant_failure)
             async with acting_as(transaction, self._pool.assign_owner(options).tenant):
                 await uow.state.put(self._key, following.encode())
 
@@ -168,17 +173,15 @@ class AsyncTaskLoop:
         timer = AsyncPeriodicTask(WeakMethod(self._log_slow_run), self._slow_s)
         try:
             if self._tenants is not None and self._pool.tenancy is not None:
-                await self._run_for_tenants(lease, options, self._pool.tenancy, self._tenants)
+                tenant_failure = await self._run_for_tenants(lease, options, self._pool.tenancy, self._tenants)
             await run_in_context(copy_context(), run)
         except Exception as error:
             if _is_of_wrong_kind(error):
                 raise
             self._log_failure(error, schedule.failures + 1)
-            # The error's text may contain a secret, and the shared state is widely readable.
-            reason = f"{type(error).__name__} at {find_raise_location(error)}"
             *_, now = await self._read_schedule()
             # If the commit has succeeded despite the error, or another process has run the task, the version differs.
-            await self._write_schedule(schedule.note_failure(self._interval, now, reason), version)
+            await self._write_schedule(schedule.note_failure(self._interval, now, _describe(error)), version)
         finally:
             await timer.stop()
 
@@ -194,8 +197,8 @@ class AsyncTaskLoop:
 
     async def _run_for_tenants(
         self, lease: AsyncLease, options: TransactionOptions, tenancy: Tenancy, list_tenants: Callable[[], Any]
-    ) -> None:
-        """Call the work as each tenant. A failure is only logged, because a retry would affect the others too."""
+    ) -> str | None:
+        """Call the work as each tenant, and describe the failures, if any. A retry would affect the other tenants."""
 
         async def run_as(tenant: object) -> None:
             if not to_tenant_name(tenant):
@@ -205,7 +208,9 @@ class AsyncTaskLoop:
                 async with context as uow:
                     await self._call_work(uow, context.transaction)
 
-        for tenant in await run_in_context(copy_context(), _list_tenants, tenancy, list_tenants):
+        tenants = await run_in_context(copy_context(), _list_tenants, tenancy, list_tenants)
+        reasons: list[str] = []
+        for tenant in tenants:
             check_open(closed=self._pool.closed)
             lease.term.raise_if_lost()
             try:
@@ -214,6 +219,8 @@ class AsyncTaskLoop:
                 if _is_of_wrong_kind(error):
                     raise
                 self._log_failure(error, 1, str(tenant))
+                reasons.append(_describe(error))
+        return f"{reasons[-1]}, for {len(reasons)} of {len(tenants)} tenants" if reasons else None
 
     async def _read_schedule(self) -> tuple[TaskSchedule, int, float]:
         """Return the schedule, its row version and the database's time. A new task is due, and has the version 0."""
@@ -292,6 +299,11 @@ class AsyncTaskLoop:
             },
         )
         logger.debug("task failed", exc_info=error)
+
+
+def _describe(error: Exception) -> str:
+    """Leave out the error's text, because it may contain a secret, and the shared state is widely readable."""
+    return f"{type(error).__name__} at {find_raise_location(error)}"
 
 
 def _is_of_wrong_kind(error: Exception) -> bool:

@@ -128,7 +128,8 @@ class AsyncChangeReader:
         """Build the query for the current columns of the application tables."""
         names = self._app_tables
         rows = await transaction.fetch_all(LOOK_UP, {"names": list(names)}) if names else []
-        self._query = self._query_of(*self._library_tables, *service_tables(names, rows))
+        tables = service_tables(names, rows, has_tenant=transaction.pool.tenancy is not None)
+        self._query = self._query_of(*self._library_tables, *tables)
         return self._query
 
     def _parameters(self, since: Cursor | None, limit: int | None) -> dict[str, object]:

@@ -124,6 +124,7 @@ def test_task_runs_for_each_tenant_and_outlives_a_failure(storage, raw, stop, ca
     assert [record["tenant"] for record in logged(caplog, "task")] == ["bad", "", "mesh_storage"]
     ((schedule, owner),) = raw.execute("SELECT convert_from(value, 'UTF8')::json, tenant FROM mesh_state")
     assert (schedule["failures"], owner) == (0, starter or "mesh_storage")
+    assert schedule["last_error"].endswith("for 3 of 5 tenants")
 
 
 def test_async_task_awaits_its_tenants_and_maintains_each(service_url, raw, stop):

@@ -4,14 +4,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from mesh_storage import ConfigurationError, MeshStorage, NotFoundError, Settings, schema
+from mesh_storage import CompactedError, ConfigurationError, MeshStorage, NotFoundError, Settings, schema
 from tests.postgres.replicas.conftest import deployed
 from tests.support.batches import started
 from tests.support.both_apis import unwrapped
 from tests.support.helpers import executed, keys, message, refused
 from tests.support.postgres_servers import execute
 from tests.support.processes import eventually
-from tests.tenants.variable.conftest import TENANT, as_tenant, calling, migrating, with_both_policies
+from tests.tenants.variable.conftest import TENANT, Site, as_tenant, calling, migrating, with_both_policies
 
 
 @pytest.mark.timing
@@ -68,6 +68,26 @@ def test_watch_keeps_its_tenant(storage):
     assert keys(next(watch)) == [("state", "red")]
     with TENANT.set("blue"), refused("tenant", "watch"):
         next(watch)
+
+
+@with_both_policies
+def test_watch_of_an_application_table_shows_only_its_tenants_changes(storage, mesh_storage_url):
+    with migrating(mesh_storage_url) as op:
+        schema.watch_table(op, "sites")
+    sites = storage.repository(Site)
+    for tenant in "red", "blue":
+        as_tenant(tenant, sites.add, Site(name=f"old {tenant}"))
+    watch = as_tenant("red", storage.watch, Site)
+    first = next(watch)
+    assert [change.entry.name for change in first.changes] == ["old red"]
+    as_tenant("blue", sites.add, Site(name="new blue"))
+    for tenant in "blue", "red":
+        as_tenant(tenant, sites.delete, f"old {tenant}")
+    assert [(change.key, change.entry) for change in next(watch).changes] == [("old red", None)]
+    with pytest.raises(CompactedError):
+        as_tenant("red", storage.changes.since, first.cursor, [Site])
+    with pytest.raises(ConfigurationError, match="no tenant"):
+        next(storage.watch(Site))
 
 
 def test_mirrors_have_only_their_tenants_rows(storage):
