@@ -1,14 +1,15 @@
 """The precompiled writes store the same rows, leave the same objects and raise the same errors as SQLAlchemy's flush.
 
-A seed generates models (write_models.py) and a program (write_programs.py), which runs with the precompiled writes and
-then without them. These are the accepted differences:
+A seed generates models (write_models.py), listeners (write_listeners.py) and a program (write_programs.py), which runs
+with the precompiled writes and then without them. These are the accepted differences:
 
 1. A failed or repeated statement may leave other gaps in a sequence.
 2. The messages of SQLAlchemy's own errors have other words.
 3. A statement-level DELETE trigger fires once more if the row of a held object is gone or has another version.
 4. After a failed write or block, an attribute may still be readable where the flush would have expired it. An object
    that is new again may have another version, and the foreign key of its parent.
-5. A column with a SQL `onupdate` or `Computed` gets its value at once, unless the table has an update trigger.
+5. A column with a SQL `onupdate` or `Computed` gets its value at once, unless the table has an update trigger, or
+   a listener follows the UPDATE.
 6. `add` of a key that the session holds raises `AlreadyExistsError` without SQLAlchemy's warning before it.
 
 The programs also avoid or ignore what varies between two flushes: the order of the writes if a model refers to itself,

@@ -21,6 +21,7 @@ from uuid import UUID
 import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.dialects import postgresql as pg
+from sqlalchemy.ext.mutable import MutableDict
 
 from mesh_storage import Mesh, Node
 from tests.support import roles
@@ -169,6 +170,8 @@ MODEL_FEATURES = {
     "deferrable unique": 0.12,
     "deferred unique": 0.12,
     "deferred foreign key": 0.25,
+    "discriminator": 0.1,
+    "mutable": 0.1,
 }
 """The probability of each feature."""
 LINKS = ["both ways", "both ways", "backref", "to parent", "to children", "foreign key"]
@@ -193,6 +196,8 @@ SETUP = f"""
         HAVING count(*) > 0 OR TG_OP <> 'DELETE';
         RETURN NULL;
     END $$;
+    CREATE FUNCTION note(event text, detail text) RETURNS void LANGUAGE sql SECURITY DEFINER
+    AS 'INSERT INTO audit (event, detail) VALUES (event, detail)';
     GRANT USAGE ON SCHEMA "Other schema" TO {roles.NAME};
     ALTER DEFAULT PRIVILEGES GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO {roles.NAME};
     ALTER DEFAULT PRIVILEGES GRANT USAGE ON SEQUENCES TO {roles.NAME};
@@ -401,6 +406,12 @@ class ModelBuilder:
         if "unmapped column" in features:
             self.table_args.append(sa.Column("unmapped", sa.Text, default="inserted", onupdate="updated"))
             self.mapper_args["exclude_properties"] = ["unmapped"]
+        if "discriminator" in features:
+            self.add("kind", sa.Text, default="base")
+            self.mapper_args |= {"polymorphic_on": self.columns["kind"], "polymorphic_identity": "base"}
+        if "mutable" in features:
+            shape.kinds["options"] = Kind(pg.JSONB(none_as_null=True), "", [{"a": 1}, {"a": [True]}, {}])
+            self.add("options", shape.kinds["options"].type, default=lambda: {"b": 2})
         if "eager defaults" in features:
             self.mapper_args["eager_defaults"] = self.chance.choice([True, True, True, False])
             shape.notes.append(f"eager_defaults={self.mapper_args['eager_defaults']}")
@@ -491,6 +502,8 @@ class ModelBuilder:
             annotations |= {name: orm.Mapped[list[Any]] for name in self.attributes if name.startswith("children")}
             namespace["__annotations__"] = annotations
         self.shape.model = type(self.name, (base,), namespace)
+        if "mutable" in self.shape.features:
+            MutableDict.associate_with_attribute(self.shape.model.options)
         self.shape.notes.append([self.table_name, *self.shape.model.__table__.c.keys()])
         return self.shape
 

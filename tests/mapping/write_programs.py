@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from importlib import import_module
+from itertools import zip_longest
 from typing import Any
 
 import psycopg
@@ -19,6 +20,7 @@ from sqlalchemy.orm.collections import InstrumentedList
 from sqlalchemy.orm.exc import FlushError
 
 from mesh_storage import AlreadyExistsError, MeshStorageError, Node
+from tests.mapping.write_listeners import ListenerError, Listeners
 from tests.mapping.write_models import (
     FORBIDDEN,
     HIDDEN,
@@ -99,6 +101,7 @@ class Observation:
     arguments: list[Any] = field(default_factory=list)
     outcome: Any = None
     warnings: list[str] = field(default_factory=list)
+    events: list[Any] = field(default_factory=list)
     objects: list[dict[str, Any]] = field(default_factory=list)
     rows: Any = None
     error: Exception | None = None
@@ -131,8 +134,13 @@ class Program:
         self.sessions = set()
         self.maybe_expired = frozenset()
         self.fault_rate = self.chance.choice([0, 0.01, 0.04])
+        self.listeners = Listeners(seed, self)
 
     def run(self):
+        with self.listeners.registered():
+            return self.take_all_steps()
+
+    def take_all_steps(self):
         if self.world.shapes[0].key == "mesh":
             self.admin.execute("DELETE FROM nodes; DELETE FROM mesh")
         else:
@@ -160,7 +168,7 @@ class Program:
         with warnings.catch_warnings(record=True, action="always", category=sa.exc.SAWarning) as caught:
             try:
                 observation.outcome = self.describe(action())
-            except (MeshStorageError, sa.exc.SQLAlchemyError, Undo) as error:
+            except (MeshStorageError, sa.exc.SQLAlchemyError, Undo, ListenerError) as error:
                 observation.error = error
                 observation.outcome = describe_error(error)
         self.arguments = outer
@@ -169,6 +177,7 @@ class Program:
         if observation.error is not None and name == "block":
             self.maybe_expired |= {*range(known_count, len(self.objects))}
         observation.maybe_expired = self.maybe_expired
+        observation.events = self.listeners.take_events()
         self.note_deletions()
         observation.warnings = sorted({warning.category.__name__ for warning in caught})
         observation.objects = [self.describe_object(entity) for entity in self.objects]  # This list grows meanwhile.
@@ -635,6 +644,10 @@ def find_differences(world, precompiled, flushed):
     for name in names:
         if getattr(precompiled, name) != getattr(flushed, name):
             yield f"{name}: {getattr(precompiled, name)} != {getattr(flushed, name)}"
+    for one, other in zip_longest(precompiled.events, flushed.events):
+        if one != other:
+            yield f"event:\n    {one}\n != {other}"
+            break
     if len(precompiled.objects) != len(flushed.objects):
         yield f"objects: {len(precompiled.objects)} != {len(flushed.objects)}"
     filled_early = {shape.model: shape.filled_early for shape in world.shapes}
@@ -666,7 +679,7 @@ def compare_runs(seed, world, storage, admin):
         # SQLAlchemy notices a row that a trigger has skipped only after it has filled in the other new objects.
         is_skipped = isinstance(getattr(other.error, "__cause__", None), FlushError)
         is_partial = (world.has_tree or is_skipped) and one.error
-        if is_partial and differences and all(text.startswith("#") for text in differences):
+        if is_partial and differences and all(text.startswith(("#", "event")) for text in differences):
             break  # Chance has decided which objects the flush wrote before it failed.
         if differences:
             report += ["Precompiled != flushed:", *differences, f"Errors: {one.error!r}, {other.error!r}"]

@@ -19,6 +19,24 @@ def get_owners(value: Any) -> MutableMapping[InstanceState[Any], str]:
     return owners
 
 
+def unwrap_value(value: Any) -> Any:
+    """Return a shallow, built-in copy of a `MutableDict` or `MutableList`, and any other value unchanged.
+
+    A subclass may have further state, so it counts as another value.
+    """
+    if (mutable := sys.modules.get(MUTABLE_MODULE)) is None:
+        return value
+    if value.__class__ is mutable.MutableDict:
+        return dict(value)
+    return list(value) if value.__class__ is mutable.MutableList else value
+
+
+def wrap_copy(members: Any) -> Any:
+    """Reverse `unwrap_value`. The result belongs to no object."""
+    mutable = sys.modules[MUTABLE_MODULE]
+    return mutable.MutableDict(members) if isinstance(members, dict) else mutable.MutableList(members)
+
+
 def wrap_values(state: InstanceState[Any]) -> None:
     """Make the values that were put into an object's `__dict__` report their changes, as `merge(load=False)` does."""
     manager: Any = state.manager

@@ -43,10 +43,12 @@ class Arguments:
         for state in self._outside:
             objects.scopes.admit(state)
             objects.watch_detached(state, ARGUMENT)
-        for state in self._roots.intersection(self._outside):
-            writing.unload_former_children(state)
-        for state in self._outside:
-            writing.settle_backrefs(state)
+        self._are_related = writing.has_relationships(self._outside)
+        if self._are_related:
+            for state in self._roots.intersection(self._outside):
+                writing.unload_former_children(state)
+            for state in self._outside:
+                writing.settle_backrefs(state)
         self._copies = copy_objects(self._outside)
         for state, copied in self._copies.items():
             copy_filters(state, instance_state(copied))
@@ -65,7 +67,7 @@ class Arguments:
         changes = [change for group in self._outside.values() for change in group]
         affected = self._roots.union(*(change.added for change in changes), *(change.deleted for change in changes))
         written = [state for state in self._copies if state.modified or state.key is None or state in affected]
-        related = [LoadedRelationships(state.obj()) for state in written]
+        related = [LoadedRelationships(state.obj()) for state in written if self._are_related]
         # From here on, an edit of the caller's object must not reach the session's through a shared value.
         for state, copied in self._copies.items():
             copy_shared_documents(instance_state(copied), {*map(id, state.dict.values())})

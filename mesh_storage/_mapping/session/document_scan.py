@@ -5,6 +5,7 @@ call instead, and only a group that differs needs that comparison.
 """
 
 import marshal
+import sys
 from collections.abc import Collection, Iterator
 from itertools import batched, repeat, starmap, zip_longest
 from operator import attrgetter, is_
@@ -12,7 +13,8 @@ from typing import Any
 
 from sqlalchemy.orm import InstanceState
 
-from mesh_storage._mapping.mutation_tracking import Documents
+from mesh_storage._adapters.sqlalchemy.mutable import MUTABLE_MODULE, unwrap_value
+from mesh_storage._mapping.mutation_tracking import MUTABLE, Documents
 from mesh_storage._util.nested_sizes import is_small_builtin
 from mesh_storage.models.base import STORED_DOCUMENTS
 
@@ -49,32 +51,38 @@ class _Group:
         documents = [document for of_object in recorded if of_object for document in of_object.values()]
         self._values = [value for value, _, _ in documents]
         self._fingerprints = [fingerprint for _, fingerprint, _ in documents]
+        self._has_mutable = MUTABLE_MODULE in sys.modules and any(
+            form.startswith(MUTABLE) for form in self._fingerprints
+        )
+        if self._has_mutable:
+            self._fingerprints = [form.removeprefix(MUTABLE) for form in self._fingerprints]
         self._is_scanned = False
         self._unchanged = b""
         """The serialized values when they were last found unchanged."""
 
     def is_unchanged(self) -> bool:
+        values = [unwrap_value(value) for value in self._values] if self._has_mutable else self._values
         if not self._is_scanned:  # Most blocks scan only once, at their commit.
             self._is_scanned = True
-            return self._matches_fingerprints()
+            return self._matches_fingerprints(values)
         try:
             # This format refers back to a repeated object. It therefore takes a third of the time of the other
             # comparison, and needs no check of the size. Equal values may give different bytes, but not vice versa.
-            serialized = marshal.dumps(self._values, 4)
+            serialized = marshal.dumps(values, 4)
         except ValueError:  # A value has a class that is not built in.
             return False
         if serialized == self._unchanged:
             return True
-        if not self._matches_fingerprints():
+        if not self._matches_fingerprints(values):
             return False
         if len(serialized) <= _MAX_KEPT_BYTES:
             self._unchanged = serialized
         return True
 
-    def _matches_fingerprints(self) -> bool:
-        if not is_small_builtin(self._values):  # A value that repeats one list could take terabytes to serialize.
+    def _matches_fingerprints(self, values: list[Any]) -> bool:
+        if not is_small_builtin(values):  # A value that repeats one list could take terabytes to serialize.
             return False
         try:
-            return marshal.dumps(self._values, 2)[_LIST_HEADER_BYTES:] == b"".join(self._fingerprints)
+            return marshal.dumps(values, 2)[_LIST_HEADER_BYTES:] == b"".join(self._fingerprints)
         except ValueError:
             return False

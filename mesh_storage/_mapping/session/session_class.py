@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session, sessionmaker
 lazy from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 from mesh_storage._adapters.sqlalchemy import SESSION_EVENT_NAMES
-from mesh_storage._mapping.allowlist import ALL_CALLS, FLUSHES, READS, WRITES, FallbackReasons, only_delegates
+from mesh_storage._mapping.allowlist import ALL_CALLS, READS, WRITES, FallbackReasons, only_delegates
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 
 type SessionClass = type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]
@@ -24,7 +24,7 @@ _WRITE_EVENTS = {
 }
 """Session events that a read never triggers.
 
-A listener for any other Session event forces reads, as well as writes, to use a Session.
+A listener for any other Session event also turns off the precompiled reads and flushes.
 """
 _SET_BY_UNIT_OF_WORK = {
     *("bind", "binds", "autobegin", "autocommit", "close_resets_only", "expire_on_commit", "future"),
@@ -37,8 +37,8 @@ _FAST_OPTIONS = {"autoflush", "info"}
 
 
 SESSION_EVENTS: Mapping[str, tuple[str, ...]] = {
-    name: (WRITES, FLUSHES) if name in _WRITE_EVENTS else ALL_CALLS for name in SESSION_EVENT_NAMES
-} | {"do_orm_execute": (READS, WRITES)}  # The writes of a flush do not emit this event.
+    name: (WRITES,) if name in _WRITE_EVENTS else ALL_CALLS for name in SESSION_EVENT_NAMES
+} | {"do_orm_execute": (READS,)}  # The writes of a flush do not emit this event.
 """Maps each Session event to the calls (reads or writes) that need a Session if the event has a listener."""
 
 

@@ -2,27 +2,34 @@
 
 Such a flush inserts objects, changes columns, and deletes objects that no relationship has to follow. The only changes
 of relationships that it makes are those that give a new object its parent.
+
+Without listeners, the writes of all models travel together. Otherwise, each model is written between its events.
 """
 
 from collections.abc import Callable, Collection, Iterator
 from functools import lru_cache
 from graphlib import CycleError, TopologicalSorter
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any, NamedTuple
 
-from sqlalchemy.orm import MANYTOONE, ONETOMANY, InstanceState, Mapper, RelationshipProperty, Session
+from sqlalchemy.orm import MANYTOONE, ONETOMANY, InstanceState, Mapper, RelationshipProperty, Session, UOWTransaction
 from sqlalchemy.orm.attributes import set_attribute
 
-from mesh_storage._adapters.sqlalchemy import originals_of
+from mesh_storage._adapters.sqlalchemy import events_of, originals_of
 from mesh_storage._adapters.sqlalchemy.flush import get_deleted, get_flush_order, get_modified, get_new, mark_flushed
+from mesh_storage._adapters.sqlalchemy.flush_events import executing, reset_late_edits
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, is_query
+from mesh_storage._mapping.allowlist import WRITES, allowlist_of
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.session.statement_scope import Catalog
+from mesh_storage._mapping.writes.listened_rows import Execute, ListenedRows, has_after_flush_listeners
 from mesh_storage._mapping.writes.models import PlainModel, find_plain_model
-from mesh_storage._mapping.writes.rows import Change, DeleteWrite, UpdateWrite, Write, bind_inserts, bind_updates
+from mesh_storage._mapping.writes.rows import Change, UpdateWrite, Write, bind_deletes, bind_inserts, bind_updates
 
 type _State = InstanceState[Any]
+
+_get_key = attrgetter("key")
 
 
 class _NotPlainError(Exception):
@@ -44,13 +51,21 @@ class _ModelChanges:
     def __init__(self, plain: PlainModel) -> None:
         self.plain = plain
         self.new: list[_State] = []
+        self.edited: list[_State] = []
+        self.deleted: list[_State] = []
         self.links: list[_Link] = []
         self.updates: list[Change] = []
-        self.deletions: list[Change] = []
+
+    def copy_parent_keys(self) -> None:
+        for child, name, parent, parent_name in self.links:
+            set_attribute(child.obj(), name, getattr(parent.obj(), parent_name))
 
 
 class FlushPlan:
     """The writes of one flush. Creating a plan has no side effect, so the caller can still leave it to SQLAlchemy."""
+
+    _context: UOWTransaction | None = None
+    """The object that the listeners get, if there are any."""
 
     def __init__(self, session: Session, is_allowed: Callable[[ModelInfo[Any]], bool]) -> None:
         self._session = session
@@ -61,6 +76,7 @@ class FlushPlan:
         self._deleted = [*get_deleted(session)]
         self._edited = [*get_modified(session).difference(self._deleted)]
         self._expiring: list[UpdateWrite] = []
+        self._has_listeners = has_after_flush_listeners(session)
         for state in self._edited:
             self._add_edited(state)
         for state in self._new:
@@ -73,7 +89,25 @@ class FlushPlan:
                 self._check_keys(changes)
             self._ordered = self._sort_models()
 
-    def bind_stages(self) -> Iterator[list[Write]]:
+    def execute(self, execute: Execute, catalog: Catalog, context: UOWTransaction | None) -> None:
+        """Write the rows, and emit the events up to `after_flush`. `context` is the one that `before_flush` has had."""
+        if not self._has_listeners:
+            stages = self._bind_stages()
+            while execute(lambda: next(stages, [])):
+                pass
+            return
+        self._context = context = context or UOWTransaction(self._session)
+        with executing(context, saved=[*self._new, *self._edited], deleted=self._deleted):
+            for changes in self._ordered:
+                changes.copy_parent_keys()
+                if states := [*changes.new, *changes.edited]:
+                    ListenedRows(changes.plain, context, execute, catalog).save(states)
+            for changes in self._ordered:
+                if changes.deleted:
+                    ListenedRows(changes.plain, context, execute, catalog).delete(changes.deleted)
+        events_of(self._session).after_flush(self._session, context)
+
+    def _bind_stages(self) -> Iterator[list[Write]]:
         """Yield the writes that can travel together. The caller must execute and fill each list before the next."""
         writes: list[Write] = []
         for changes in self._ordered:
@@ -81,8 +115,7 @@ class FlushPlan:
             if writes and any(link.parent.key is None for link in changes.links):
                 yield writes
                 writes = []
-            for child, name, parent, parent_name in changes.links:
-                set_attribute(child.obj(), name, parent.dict.get(parent_name))
+            changes.copy_parent_keys()
             if changes.updates:
                 updates = bind_updates(changes.plain, changes.updates)
                 self._expiring += [write for write in updates if write.expired or write.returned_early]
@@ -90,25 +123,33 @@ class FlushPlan:
             if changes.new:
                 writes += bind_inserts(changes.plain, [state.dict for state in changes.new])
         for changes in self._ordered:
-            if changes.deletions:
-                has_version = changes.plain.columns.version is not None
-                writes.append(DeleteWrite(changes.plain, changes.deletions, compares_version=has_version))
+            if changes.deleted:
+                writes.append(bind_deletes(changes.plain, changes.deleted))
         if writes:
             yield writes
 
     def finish(self, catalog: Catalog) -> None:
         """Tell the session that its objects are written."""
+        if self._context is not None:
+            self._finish_with_events(self._context)
+            return
         mark_flushed(self._session, new=self._new, edited=self._edited, deleted=self._deleted)
         entities: dict[int, object] = {}
         for write in self._expiring:
-            expired = write.expired
-            # An AFTER trigger may have changed the row since the UPDATE returned its values.
-            if write.returned_early and catalog.list_derived_columns(write.statement.tables) is None:
-                expired = [*expired, *write.returned_early]
-            if expired:
+            if expired := write.list_expired(catalog):
                 entities = entities or {id(state.dict): state.obj() for state in self._edited}
                 for row in write.rows:
                     self._session.expire(entities[id(row)], expired)
+
+    def _finish_with_events(self, context: UOWTransaction) -> None:
+        session = self._session
+        keys = {name for changes in self._ordered for name in changes.plain.model.keys}
+        if all(keys.isdisjoint(originals_of(state)) for state in self._edited):
+            mark_flushed(session, new=self._new, edited=self._edited, deleted=self._deleted)
+        else:  # A listener may have changed a primary key.
+            context.finalize_flush_changes()
+        reset_late_edits(session)
+        events_of(session).after_flush_postexec(session, context)
 
     def _admit(self, state: _State) -> _ModelChanges:
         """Return the changes of an object's model, unless the model or the object needs SQLAlchemy's flush."""
@@ -118,6 +159,7 @@ class FlushPlan:
             if not self._is_allowed(model) or (plain := find_plain_model(model)) is None:
                 raise _NotPlainError
             changes = self._by_mapper[model.mapper] = _ModelChanges(plain)
+            self._has_listeners |= plain.has_delete_listeners() or allowlist_of(model).blocks(WRITES, model.mapper)
         if "parents" in vars(state) and False in state.parents.values():  # The flush may delete it as an orphan.
             raise _NotPlainError
         return changes
@@ -125,6 +167,9 @@ class FlushPlan:
     def _add_edited(self, state: _State) -> None:
         changes = self._admit(state)
         plain = changes.plain
+        changes.edited.append(state)
+        if self._has_listeners and not plain.is_related:  # `ListenedRows` can write any change of a column.
+            return
         if (changed := plain.list_changed(state)) is None:
             raise _NotPlainError
         if changed:
@@ -145,7 +190,7 @@ class FlushPlan:
         # The deletion has to cascade or unlink children, or the caller has also changed the object's key.
         if not plain.deletes_alone(state) or not originals_of(state).keys().isdisjoint(plain.model.keys):
             raise _NotPlainError
-        changes.deletions.append(Change(state.identity or (), state.dict))
+        changes.deleted.append(state)
 
     def _add_relationships(self, state: _State, plain: PlainModel) -> None:
         for name in filter(originals_of(state).__contains__, plain.links):
@@ -182,11 +227,11 @@ class FlushPlan:
         linked = {(link.child, link.name) for link in changes.links}
         if len(linked) < len({*changes.links}):  # Two relationships disagree about a parent.
             raise _NotPlainError
-        if changes.deletions and any(name in model.keys for _, name in linked):  # It may replace a deleted object.
+        if changes.deleted and any(name in model.keys for _, name in linked):  # It may replace a deleted object.
             raise _NotPlainError
         try:
-            changes.updates.sort(key=itemgetter(0))
-            changes.deletions.sort(key=itemgetter(0))
+            changes.edited.sort(key=_get_key)
+            changes.deleted.sort(key=_get_key)
             for state in changes.new:
                 key = tuple(map(state.dict.get, model.keys))
                 missing = {name for name, value in zip(model.keys, key, strict=True) if value is None}
@@ -215,7 +260,7 @@ class FlushPlan:
 def plan_flush(session: Session, is_allowed: Callable[[ModelInfo[Any]], bool]) -> FlushPlan | None:
     """Return the plan for a session's pending changes, or None if SQLAlchemy has to write them.
 
-    `is_allowed` tells whether no listener needs to see the writes of a model.
+    `is_allowed` tells whether precompiled statements may write a model.
     """
     try:
         return FlushPlan(session, is_allowed)

@@ -17,7 +17,7 @@ from mesh_storage._mapping.writes.models import PlainModel
 from mesh_storage._mapping.writes.rows import Change, Values
 from mesh_storage._mapping.writes.statements import is_plain_json
 from mesh_storage._postgres import jsonb
-from mesh_storage._postgres.statement import IDENTITIES, Statement
+from mesh_storage._postgres.statement import IDENTITIES, Row, Statement
 
 _ARRAY_PLACEHOLDER = re.compile(rb"(?<!%%)(%%\(%b\d+\))s" % internal("key_").encode())
 """Matches a parameter that should have the binary format, in which an array is encoded four times as fast."""
@@ -138,6 +138,11 @@ def bind_search(model: ModelInfo[Any], names: Names, sent: list[list[Any]], *, l
     for number, values in enumerate(sent):
         parameters[internal("key", number)] = values[0] if is_single else values
     return _compile_search(model, names, is_single=is_single, locks=locks), parameters
+
+
+def index_by_position(model: ModelInfo[Any], rows: list[Row]) -> dict[int, Values]:
+    """Return the result of `bind_search` by the positions of its keys, counted from 0."""
+    return {row[-1] - 1: dict(zip(model.columns, row, strict=False)) for row in model.read(rows)}
 
 
 def find_changes(model: ModelInfo[Any], replaced: Values, stored: Values) -> Values:

@@ -28,6 +28,7 @@ class PlainModel:
         """The relationships that a flush follows, by attribute name."""
         incoming = [link for base in mapper.iterate_to_root() for link in list_incoming(base)]
         all_links = [*self.links.values(), *incoming]
+        self.is_related = bool(all_links)
         self.is_supported = model.has_one_table and not any(_find_obstacles(model, all_links))
         if not self.is_supported:
             return
@@ -60,10 +61,13 @@ class PlainModel:
         self._children = {name for name, link in self.links.items() if link.direction is not MANYTOONE}
         self._follows_deletions = any(map(_follows_deletion, self.links.values()))
 
+    def has_delete_listeners(self) -> bool:
+        events = events_of(self.model.mapper)
+        return bool(events.before_delete or events.after_delete)
+
     def deletes_alone(self, state: InstanceState[Any] | None) -> bool:
         """Return whether a flush would send nothing but a DELETE for this object, or for one without relationships."""
-        events = events_of(self.model.mapper)
-        if self._follows_deletions or events.before_delete or events.after_delete:
+        if self._follows_deletions:
             return False
         if state is None:
             return True

@@ -11,14 +11,15 @@ from operator import is_not, itemgetter
 from typing import Any, NamedTuple
 from uuid import UUID
 
-import psycopg
 from sqlalchemy import Uuid
-from sqlalchemy.exc import DBAPIError, SAWarning
+from sqlalchemy.exc import SAWarning
+from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage._adapters.sqlalchemy.naive_defaults import check_time_zones
 from mesh_storage._adapters.sqlalchemy.shared_defaults import copy_default
 from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._mapping.session.statement_scope import Catalog
 from mesh_storage._mapping.table_sql import values_of
 from mesh_storage._mapping.writes.models import PlainModel
 from mesh_storage._mapping.writes.statements import (
@@ -81,6 +82,14 @@ class Write(Batch):
                     row[name] = copy_default(value, parameter.column)
         if self._compiled.returned:
             self._fill_returned(self._list_results())
+
+    def list_defaulted(self) -> list[str]:
+        """Return the attributes whose values Python has generated."""
+        return [parameter.attribute for parameter in self._generated if parameter.attribute is not None]
+
+    def list_returned(self) -> list[str]:
+        """Return the attributes whose values the server has generated, apart from the primary key."""
+        return [name for name in self._compiled.returned if name not in self._compiled.model.keys]
 
     def _list_results(self) -> list[Row]:
         """Return the result of each row."""
@@ -161,6 +170,13 @@ class UpdateWrite(Write):
         self.expired = compiled.expired
         self.returned_early = compiled.returned_early
 
+    def list_expired(self, catalog: Catalog) -> list[str]:
+        """Return the attributes that have to be read again."""
+        # An AFTER trigger may have changed the row since the UPDATE returned its values.
+        if self.returned_early and catalog.list_derived_columns(self.statement.tables) is None:
+            return [*self.expired, *self.returned_early]
+        return self.expired
+
     def check(self) -> None:
         if self.row_count != len(self.rows):
             raise StaleDataError(
@@ -216,9 +232,10 @@ def bind_updates(plain: PlainModel, changes: list[Change]) -> list[UpdateWrite]:
     return [UpdateWrite(compile_update(plain, names), [*group]) for names, group in groups]
 
 
-def wrap_conversion_error(error: Exception) -> Exception:
-    """Return the `StatementError` in which a flush reports the error of a default function or a column type."""
-    return DBAPIError.instance("a write of a row", {}, error, psycopg.Error, hide_parameters=True)
+def bind_deletes(plain: PlainModel, states: list[InstanceState[Any]]) -> DeleteWrite:
+    """Return the write that deletes the rows of these objects in this order."""
+    changes = [Change(state.identity or (), state.dict) for state in states]
+    return DeleteWrite(plain, changes, compares_version=plain.columns.version is not None)
 
 
 def _normalize_keys(model: ModelInfo[Any], columns: Sequence[Iterable[Any]]) -> Iterator[Identity]:

@@ -253,7 +253,8 @@ def _identifies_result(key: Any) -> bool:
     """Return whether a key column that has a value in Python can pair a returned row with its object."""
     is_comparable = has_canonical_form(key.type) or type(key.type) in (sa.Uuid, sa.UUID)
     has_own_value = not getattr(key.default, "is_scalar", False) and key.server_default in (None, key.identity)
-    return is_comparable and has_own_value
+    descends = (getattr(key.identity or key.default, "increment", None) or 1) < 0  # A flush then never joins rows.
+    return is_comparable and has_own_value and not descends
 
 
 def _has_sql_default(column: Any) -> bool:

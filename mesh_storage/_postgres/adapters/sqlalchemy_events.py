@@ -98,6 +98,14 @@ def _create_context(connection: sqlalchemy.Connection, statement: Statement, cur
     return context
 
 
+def report_conversion_error(engine: Any, error: Exception) -> BaseException:
+    """Emit `handle_error` for the error of a default function or a column type, and return what a flush would raise."""
+    failure = _Failure(engine, error, None, "a write of a row", {})
+    wrapped: Exception = DBAPIError.instance(failure.statement, {}, error, psycopg.Error, hide_parameters=True)
+    failure.sqlalchemy_exception = wrapped
+    return failure.call_listeners() or wrapped
+
+
 def _emit_connect_error(engine: sqlalchemy.Engine, error: psycopg.Error) -> None:
     _Failure(engine, error, None, None, None).emit()
 
@@ -242,10 +250,13 @@ class _Failure(ExceptionContext):
 
     def emit(self) -> None:
         """Call the listeners, and raise the exception that they return, if any."""
+        if (replacement := self.call_listeners()) is not None:
+            raise replacement from self.original_exception
+
+    def call_listeners(self) -> BaseException | None:
         for listener in self.dialect.dispatch.handle_error:
             self.chained_exception = listener(self) or self.chained_exception
-        if self.chained_exception is not None:
-            raise self.chained_exception from self.original_exception
+        return self.chained_exception
 
 
 class PoolEntry(PoolProxiedConnection):

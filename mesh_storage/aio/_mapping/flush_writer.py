@@ -50,6 +50,8 @@ class AsyncFlushWriter[M]:
         transaction.require_transaction()
         self._transaction = transaction
         self._model = model
+        self._can_restart = transaction.session is None and not transaction.objects.is_callers and transaction.is_idle()
+        """Whether this is the first work of a direct call, which a rollback can undo without a savepoint."""
         self._session = session_of(transaction)
         self._write = AsyncSessionCalls(transaction, model).write
 
@@ -93,8 +95,13 @@ class AsyncFlushWriter[M]:
 
     async def put(self, entities: list[M], by: Names, *, nulls_count: bool) -> list[M]:
         """Insert or update objects by a unique key, and return the session's objects for their rows."""
-        async with self._copying(entities) as copies:
-            return await self._put_objects(copies, by, nulls_count=nulls_count)
+        try:
+            async with self._copying(entities) as copies:
+                return await self._put_objects(copies, by, nulls_count=nulls_count)
+        except _LostRaceError:
+            self._can_restart = False
+        await self._transaction.rollback()
+        return await self.put(entities, by, nulls_count=nulls_count)
 
     @asynccontextmanager
     async def _copying(self, entities: list[M]) -> AsyncGenerator[list[M]]:
@@ -182,7 +189,9 @@ class AsyncFlushWriter[M]:
         stored = {id(entity): entity for entity in entities}
         for state in (state for state in map(instance_state, entities) if state.session is not self._session):
             writing.settle_backrefs(state)
-        await self._write_own([entity for entity in entities if entity in self._session])
+        if own := [entity for entity in entities if entity in self._session]:
+            await self._write_own(own)
+        await self._transaction.connect()
         pending = [entity for entity in entities if entity not in self._session]
         writes_before = self._transaction.connection.pending_writes
         with self._undoing_rejection(pending):
@@ -283,10 +292,15 @@ class AsyncFlushWriter[M]:
     ) -> bool:
         """Call `insert`, and return False if another transaction has inserted one of the keys first."""
         try:
+            if self._can_restart:
+                await self._write(insert)
+                return True
             async with savepoint(self._transaction, is_callers=False):
                 with self._undoing_rejection(entities):
                     await self._write(insert)
-        except AlreadyExistsError:
+        except AlreadyExistsError as error:
+            if self._can_restart:
+                raise _LostRaceError from error
             if not may_fail:
                 raise
         else:
@@ -378,6 +392,10 @@ class AsyncFlushWriter[M]:
                     f"{field} was changed, but identifies the row. To copy the row, add a new {self._model.name}",
                     field=field,
                 )
+
+
+class _LostRaceError(Exception):
+    """An INSERT of a direct `put` has found its key taken, perhaps since the search."""
 
 
 @contextmanager

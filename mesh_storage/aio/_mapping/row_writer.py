@@ -28,8 +28,8 @@ from mesh_storage._mapping.writes.rows import (
     Write,
     bind_inserts,
     bind_updates,
-    wrap_conversion_error,
 )
+from mesh_storage._postgres.adapters.sqlalchemy_events import report_conversion_error
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.error_translation import translate
 from mesh_storage._postgres.statement import Parameters
@@ -50,8 +50,9 @@ type _State = InstanceState[Any]
 def find_row_writer[M](transaction: AsyncTransaction, model: ModelInfo[M]) -> AsyncRowWriter[M] | None:
     """Return the writer for one call, unless a listener, the model or the session's other changes need a flush."""
     transaction.options.check_writable()
-    plain = find_plain_model(model)
-    if plain is None or transaction.failure is not None or not may_write_rows(transaction, model):
+    if transaction.failure is not None or not may_write_rows(transaction, model):
+        return None
+    if (plain := find_plain_model(model)) is None:
         return None
     if transaction.session is not None and session_of(transaction).flusher.is_busy():
         return None
@@ -100,6 +101,8 @@ class AsyncRowWriter[M]:
         keys = matching.encode_keys(model, by, given)
         order = matching.describe_keys(model, by, keys)
         if len({*order}) < len(order):  # Two objects have the same key, which the flush path reports.
+            return None
+        if by == model.keys and self._holds_any_key(given):  # The flush path would repeat the search.
             return None
         is_first_statement = not self._has_session() and self._transaction.is_idle()
         stored = await self._search(by, keys, given, locks=False)
@@ -160,7 +163,7 @@ class AsyncRowWriter[M]:
         states = {instance_state(entity) for entity in (held, given) if entity is not None}
         # A deletion that has to cascade, unlink a child or compare an outdated object needs a flush.
         is_alone = all(map(self._is_deleted_alone, states)) if states else plain.deletes_alone(None)
-        if not is_alone:
+        if not is_alone or plain.has_delete_listeners():
             return None
         if not may_bypass_session(transaction, model, READS) or (held is None and self._may_hold_other_form()):
             return None
@@ -219,7 +222,7 @@ class AsyncRowWriter[M]:
 
     def _bind_inserts(self, rows: list[Values]) -> Sequence[Write] | None:
         try:
-            return self._bind(partial(bind_inserts, self._plain, rows), rows) if rows else []
+            return self._bind(partial(bind_inserts, self._plain, rows), rows)
         except InvalidInputError as error:
             if self._transaction.failure is error:
                 raise
@@ -231,8 +234,11 @@ class AsyncRowWriter[M]:
             return bind()
         except InvalidInputError:
             raise
-        except Exception as error:  # noqa: BLE001 - it is the cause of the new error
-            cause = wrap_conversion_error(error)
+        except Exception as error:
+            cause = report_conversion_error(self._transaction.pool.offline_engine, error)
+            if not isinstance(cause, DRIVER_ERRORS):  # A listener has replaced the error.
+                self._transaction.fail(translate(error))
+                raise cause from error
         with naming_field(self._transaction, self._model, rows):
             raise self._transaction.fail(translate(cause)) from cause
 
@@ -297,11 +303,9 @@ class AsyncRowWriter[M]:
         query, parameters = matching.bind_search(model, names, keys, locks=locks)
         batch = Batch(query, [query.numbered.values(parameters)])
         await self._send([batch], given)
-        rows = model.read(batch.results[0])
-        # The last column is the position of the row's key, counted from 1.
-        stored = {row[-1] - 1: dict(zip(model.columns, row, strict=False)) for row in rows}
+        stored = matching.index_by_position(model, batch.results[0])
         distinct = {*matching.list_keys(model, [*stored.values()])}
-        return stored if len(distinct) == len(rows) else None
+        return stored if len(distinct) == len(batch.results[0]) else None
 
     async def _has_other_rows(self, by: Names, given: list[Values], stored: dict[int, Values]) -> bool:
         """Return whether the primary key of an object belongs to another row than the one that `by` has matched."""
@@ -381,22 +385,22 @@ class AsyncRowWriter[M]:
 
     def _holds_any(self, rows: Collection[Values]) -> bool:
         """Return whether the session may have an object for one of the rows, which only a flush would keep current."""
-        if not rows or self._transaction.session is None:
+        if not rows or not self._has_loaded():
             return False
-        session = session_of(self._transaction)
-        mapper = self._model.mapper
-        if not session.json_tracker.has_loaded(mapper):
-            return False
-        if len(mapper.base_mapper.self_and_descendants) > 1 or self._may_hold_other_form():
-            return True
-        keys = (tuple(row[name] for name in self._model.keys) for row in rows)
-        return any(mapper.identity_key_from_primary_key(key) in session.identity_map for key in keys)
+        has_subclasses = len(self._model.mapper.base_mapper.self_and_descendants) > 1
+        return has_subclasses or self._may_hold_other_form() or self._holds_any_key(rows)
+
+    def _holds_any_key(self, rows: Collection[Values]) -> bool:
+        keys = ([row[name] for name in self._model.keys] for row in rows)
+        return self._has_loaded() and any(self._find_held(key) is not None for key in keys)
+
+    def _has_loaded(self) -> bool:
+        transaction = self._transaction
+        return transaction.session is not None and session_of(transaction).json_tracker.has_loaded(self._model.mapper)
 
     def _may_hold_other_form(self) -> bool:
         """Return whether the session may have an object under another form of its key, such as a UUID's text."""
-        if self._model.has_plain_key or self._transaction.session is None:
-            return False
-        return session_of(self._transaction).json_tracker.has_loaded(self._model.mapper)
+        return not self._model.has_plain_key and self._has_loaded()
 
     def _find_held(self, key: Sequence[Any]) -> M | None:
         """Return the session's object for the row that is about to be deleted, if it has one."""

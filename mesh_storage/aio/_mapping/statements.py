@@ -17,6 +17,7 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
 from mesh_storage._adapters.sqlalchemy import EAGER
+from mesh_storage._mapping.allowlist import READS
 from mesh_storage._mapping.column_codecs import ColumnCodec, is_sql
 from mesh_storage._mapping.criteria_cache import Bound, Criterion
 from mesh_storage._mapping.eager_loading import Related
@@ -33,7 +34,8 @@ from mesh_storage._mapping.session.writing import check_cascade
 from mesh_storage._mapping.write_values import Sent, require_preparer
 from mesh_storage._postgres.error_translation import QUOTED
 from mesh_storage._postgres.statement import Parameters, Row, Statement
-from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
+from mesh_storage.aio._concurrency.primitives import call_back, call_sqlalchemy
+from mesh_storage.aio._postgres.fast_path import may_bypass_session
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._session.session import AsyncJoinedSession, session_of
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError
@@ -50,7 +52,8 @@ async def _call_translated[T](transaction: AsyncTransaction, footprint: Statemen
     """Call a function that uses a session, and translate the errors of SQLAlchemy and the driver."""
     if footprint.writes:
         transaction.require_transaction()
-    await transaction.perform(transaction.share)
+    # The first statement of a write may be precompiled, and then takes BEGIN along. The session shares when it has to.
+    await transaction.perform(transaction.begin_commands if footprint.writes else transaction.share)
     writes_before = transaction.connection.session_writes
     try:
         return await call_sqlalchemy(call)
@@ -175,6 +178,7 @@ class AsyncSessionCalls[M]:
     async def delete(self, key: Sequence[Any], *, cascade: bool, given: M | None, if_version: object) -> bool:
         """Delete a row, and return whether it existed. It must have `if_version` and the version of `given`."""
         preparer = require_preparer(self._model)
+        has_cascade = cascade and any(mapper.relationships for mapper in self._model.mapper.self_and_descendants)
 
         def delete(session: AsyncJoinedSession) -> bool:
             is_own = given is not None and given in session
@@ -193,14 +197,14 @@ class AsyncSessionCalls[M]:
 
         def delete_row(session: AsyncJoinedSession, expected: object) -> bool:
             known = session.session_rows.get_held(self._model, key)
-            if cascade and known is not None:  # The read below would drop the children that a filter now hides.
+            if has_cascade and known is not None:  # The read below would drop the children that a filter now hides.
                 reload_cascades(session, session.outdated, {instance_state(known)}, only_outdated=True)
-            entity = Reader(session, self._model, for_update=True).find(key)
+            entity = self._lock(session, key, known)
             if entity is None:
                 return False
             preparer.check_version(expected, vars(entity))
             preparer.check_version(if_version, vars(entity))
-            if cascade:
+            if has_cascade:
                 reload_cascades(session, session.outdated, {instance_state(entity)}, only_outdated=False)
                 children = list_cascade({instance_state(entity)}) - {instance_state(entity)}
                 session.outdated.refresh_columns({*filter(name_version, children)})  # Only the given version counts.
@@ -210,6 +214,20 @@ class AsyncSessionCalls[M]:
             return True
 
         return await self.write(delete)
+
+    def _lock(self, session: AsyncJoinedSession, key: Sequence[Any], known: M | None) -> M | None:
+        """Lock a row, and return its refreshed object. The Session needs a second query for one that it knows."""
+        model = self._model
+        transaction = self._transaction
+        if not may_bypass_session(transaction, model, READS) or not loads_only_columns(model.mapper):
+            return Reader(session, model, for_update=True).find(key)
+        if known is None:
+            return call_back(AsyncJoiningReader(transaction, model).find(key, model.key(key), (), True))
+        rows = model.read(call_back(transaction.fetch_all(*model.find_locked(True).bound(model.key(key)))))
+        if not rows:
+            return None
+        session.session_rows.refresh_from(model, known, rows[0])
+        return known
 
     async def flush_edit(self, held: M, if_version: object) -> object:
         """Flush the pending edit of an object, and return the version that its row must have afterwards.

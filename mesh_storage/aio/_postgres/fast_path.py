@@ -3,7 +3,7 @@
 from typing import Any
 
 from mesh_storage._adapters.sqlalchemy import find_own_events, has_listeners
-from mesh_storage._mapping.allowlist import WRITES, allowlist_of
+from mesh_storage._mapping.allowlist import READS, WRITES, allowlist_of
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 
@@ -26,8 +26,18 @@ def may_bypass_session(transaction: AsyncTransaction, model: ModelInfo[Any], cal
     return True
 
 
+def has_query_listeners(transaction: AsyncTransaction) -> bool:
+    """Return whether the Session has to see the queries of a write, for example to hide soft-deleted rows."""
+    session = transaction.session
+    return any(transaction.pool.sessions.by_call[READS]) or (
+        session is not None and any(session.fallback_reasons(READS))
+    )
+
+
 def may_write_rows(transaction: AsyncTransaction, model: ModelInfo[Any], call: str = WRITES) -> bool:
     """Return whether precompiled statements may write the rows of a model, in a call or in a flush."""
+    if not may_bypass_session(transaction, model, call):
+        return False
     listeners = transaction.pool.listeners.current()
     if transaction.is_waiting:  # A listener of the checkout or of the transaction may add one to the `Connection`.
         may_have_own = listeners.sets_state_at_checkout or listeners.on_transaction
@@ -37,6 +47,4 @@ def may_write_rows(transaction: AsyncTransaction, model: ModelInfo[Any], call: s
         return False
     session: Any = transaction.session
     # An application can also reach the session through `object_session`, and listen for its flushes.
-    if session is not None and find_own_events(session, _FLUSH_EVENTS):
-        return False
-    return may_bypass_session(transaction, model, call)
+    return call != WRITES or session is None or not find_own_events(session, _FLUSH_EVENTS)

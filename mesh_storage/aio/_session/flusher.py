@@ -1,24 +1,24 @@
 """Flush a Session: validate its changes, and record the outcome in its transaction.
 
 `session.flush()` first flags the in-place changes, and then calls `flush_changes`, which checks the objects and starts
-SQLAlchemy's flush. After the `before_flush` listeners, that flush calls `flush_plain_rows`, and sends its own
-statements only if that method declines.
+SQLAlchemy's flush. After the `before_flush` listeners, that flush calls `flush_plain_rows`, which also emits the
+remaining events. SQLAlchemy's unit of work runs only if that method declines.
 """
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import chain, takewhile
 from operator import attrgetter
 from typing import Any
 
 import psycopg
-from sqlalchemy import event
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm import InstanceState, Session, UOWTransaction
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
-from mesh_storage._adapters.sqlalchemy import events_of, is_clean, originals_of
+from mesh_storage._adapters.sqlalchemy import FlushedEarly, events_of, is_clean, originals_of
 from mesh_storage._adapters.sqlalchemy.flush import abort_flush, list_changes
+from mesh_storage._adapters.sqlalchemy.flush_events import listening_last
 from mesh_storage._adapters.sqlalchemy.object_state import is_edited
 from mesh_storage._mapping.allowlist import FLUSHES
 from mesh_storage._mapping.deep_copies import check_collections
@@ -31,7 +31,8 @@ from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.write_values import forget_omitted, mark_replacements, preparer_of
 from mesh_storage._mapping.writes.flush_plan import plan_flush
-from mesh_storage._mapping.writes.rows import Write, wrap_conversion_error
+from mesh_storage._mapping.writes.rows import Write
+from mesh_storage._postgres.adapters.sqlalchemy_events import report_conversion_error
 from mesh_storage._postgres.query_plans import IndexPlans
 from mesh_storage._postgres.statement import Parameters, Statement
 from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
@@ -167,15 +168,16 @@ class AsyncFlusher:
         autoflush = session.autoflush
         session.autoflush = False  # A listener may call a repository, which must not start another flush.
         has_listeners = bool(events_of(session).before_flush)
-        if has_listeners:  # They may still convert or assign values, so the checks come last.
-            event.listen(session, "before_flush", self._check_after_listeners)
         try:
             # This includes objects without a net change, because an equal assignment replaces a JSON value too.
             self._flushed = changed
             self._borrowers = self._choose_borrowers(new, changed)
-            if not has_listeners:
+            if has_listeners:  # They may still convert or assign values, so the checks come last.
+                with listening_last(session, self._check_after_listeners):
+                    self._inherited.flush(objects)
+            else:
                 self._check(new, changed, deleted)
-            self._inherited.flush(objects)
+                self._inherited.flush(objects)
             for entity in self._flushed:
                 self._tracker.track_written(entity, self._borrowers)
             self._outdated.refresh_other_classes(versions, self._tracker.mappers)
@@ -188,8 +190,6 @@ class AsyncFlusher:
                 raise
             raise failure from error
         finally:
-            if has_listeners:
-                event.remove(session, "before_flush", self._check_after_listeners)
             self._flushed = ()
             self._borrowers = ()
             self._is_refused = False
@@ -214,11 +214,11 @@ class AsyncFlusher:
     def track_inserted(self, entity: Any) -> None:
         self._tracker.track_written(entity, self._borrowers, is_new=True)
 
-    def flush_plain_rows(self) -> bool:
+    def flush_plain_rows(self, context: UOWTransaction | None = None) -> bool:
         """Write the checked changes with precompiled statements, or return False if they need SQLAlchemy's flush."""
         session = self._session
         transaction = self._transaction
-        if not session.is_active or transaction.has_failed() or transaction.options.read_only:
+        if not session.is_active or transaction.has_failed() or transaction.options.read_only or is_clean(session):
             return False
         plan = plan_flush(session, lambda model: may_write_rows(transaction, model, FLUSHES))
         if plan is None:
@@ -226,9 +226,7 @@ class AsyncFlusher:
         try:
             if session.in_nested_transaction() and transaction.session and transaction.session.is_exposed:
                 session.connection()  # This sends SQLAlchemy's own SAVEPOINT, to which closing the session rolls back.
-            stages = plan.bind_stages()
-            while writes := _bind_next(stages):
-                call_back(self._send(writes))  # type: ignore[func-returns-value, unused-ignore]
+            plan.execute(self._execute, self, context)
             self._flushed = [*filter(self._tracker.has_new_values, self._flushed)]
             plan.finish(self)
         except BaseException:
@@ -236,7 +234,19 @@ class AsyncFlusher:
             raise
         return True
 
-    async def _send(self, writes: list[Write]) -> None:
+    def _execute(self, bind: Callable[[], Sequence[Write]]) -> Sequence[Write]:
+        """Send and fill the writes that `bind` returns, and return them."""
+        try:
+            writes = bind()
+        except InvalidInputError:
+            raise
+        except Exception as error:
+            raise report_conversion_error(self._transaction.pool.offline_engine, error) from error
+        if writes:
+            call_back(self._send(writes))  # type: ignore[func-returns-value, unused-ignore]
+        return writes
+
+    async def _send(self, writes: Sequence[Write]) -> None:
         """Execute writes, and raise the errors of SQLAlchemy, which an application's `except` clauses expect."""
         transaction = self._transaction
         try:
@@ -272,9 +282,13 @@ class AsyncFlusher:
             self._stored.added_or_deleted.update(map(instance_state, chain(new, deleted)))
             mark_replacements(new, deleted)
 
-    def _check_after_listeners(self, *_: object) -> None:
+    def _check_after_listeners(self, _session: Session, context: UOWTransaction, objects: object) -> None:
         flag_all(self._tracker.changed_in_place(self._session.dirty))
-        self._check(*list_changes(self._session))
+        new, changed, deleted = list_changes(self._session)
+        self._flushed = changed  # A listener may have changed further objects.
+        self._check(new, changed, deleted)
+        if not objects and self.flush_plain_rows(context):
+            raise FlushedEarly
 
     def _check(self, new: list[Any], changed: list[Any], deleted: list[Any]) -> None:
         """Raise if a value is invalid, or if a change relies on a value that the row no longer has."""
@@ -314,15 +328,6 @@ class AsyncFlusher:
                     field = f"{type(entity).__name__}.{name}"
                     message = f"a before_update listener has changed {field} in place; call flag_modified there"
                     raise InvalidInputError(message, field=field)
-
-
-def _bind_next(stages: Iterator[list[Write]]) -> list[Write] | None:
-    try:
-        return next(stages, None)
-    except InvalidInputError:
-        raise
-    except Exception as error:
-        raise wrap_conversion_error(error) from error
 
 
 def fail_if_inactive(session: Session, transaction: AsyncTransaction) -> bool:

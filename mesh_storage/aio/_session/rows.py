@@ -11,6 +11,7 @@ from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import attach_loaded, autobegin, expunge_alone, originals_of
 from mesh_storage._adapters.sqlalchemy.flush import mark_flushed, mark_inserted
+from mesh_storage._mapping.allowlist import READS
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.mutation_tracking import changed_since_read, keep_equal_documents
 from mesh_storage._mapping.session import bulk
@@ -20,7 +21,10 @@ from mesh_storage._mapping.session.refreshing import list_unchanged_columns
 from mesh_storage._mapping.session.stale_versions import StaleVersions, get_version, name_version
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker
+from mesh_storage._mapping.writes.matching import bind_search, index_by_position
 from mesh_storage._postgres.statement import Parameters, Row, Statement
+from mesh_storage.aio._concurrency.primitives import call_back
+from mesh_storage.aio._postgres.fast_path import may_bypass_session
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.models.inspection import LABELS
 
@@ -75,6 +79,15 @@ class AsyncSessionRows:
             for state in new.values():
                 self.confirm_version(state)
         return joined
+
+    def search(self, model: ModelInfo[Any], keys: Mapping[str, Sequence[Any]], *, lock: bool) -> list[Any] | None:
+        """Return the row or None for each key, given the values of each attribute, unless the Session has to read."""
+        if model.computed or not may_bypass_session(self._transaction, model, READS):
+            return None
+        sent = [model.values[name].send_many([*values]) for name, values in keys.items()]
+        rows = call_back(self._transaction.fetch_all(*bind_search(model, (*keys,), sent, locks=lock)))
+        stored = index_by_position(model, rows)
+        return [stored.get(position) for position in range(len(sent[0]))]
 
     def get_known(self, entity: Any) -> Any:
         """Return the session's object for the row of a stored object, or None."""
@@ -134,15 +147,23 @@ class AsyncSessionRows:
         self._stored.remember_former_rows(former)
         self._outdated.columns.update(former)  # A trigger may have stored other values than the objects show.
 
-    def mark_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
-        """Mark an object as deleted after a repository's DELETE, and let it show the row that was read just before."""
+    def refresh_from(self, model: ModelInfo[Any], entity: Any, row: Row) -> None:
+        """Refresh an object of the session from its row, whose values `model.read` has converted."""
         state = instance_state(entity)
         # Building an object takes time, so skip it if the row is as shown. That needs the types too, because 1 equals
         # True.
         shown = tuple(map(state.dict.get, model.columns, repeat(NO_VALUE)))
-        if rows and (not model.has_comparable_rows or rows[0] != shown or [*map(type, rows[0])] != [*map(type, shown)]):
-            (current,) = model.build(rows)
+        if not model.has_comparable_rows or row != shown or [*map(type, row)] != [*map(type, shown)]:
+            (current,) = model.build([row])
             self._copy_row(current, entity, is_refresh=True)
+        else:
+            self._outdated.mark_current([state])
+
+    def mark_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
+        """Mark an object as deleted after a repository's DELETE, and let it show the row that was read just before."""
+        state = instance_state(entity)
+        if rows:
+            self.refresh_from(model, entity, rows[0])
         self._outdated.mark_current([state])
         self._stored.mark_deleted(state)
         mark_flushed(self._session, new=(), edited=[], deleted=[state])

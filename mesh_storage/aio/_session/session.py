@@ -283,8 +283,9 @@ class AsyncJoinedSession(HookedSession):
     def write(self, entities: Sequence[Any], assignments: Mapping[_State, Assignments] | None = None) -> list[Any]:
         """Attach and flush objects, and return the session's object for each, with its generated values."""
         objects = self._joined.objects
-        related = [LoadedRelationships(entity) for entity in entities]
-        inserted = {state for state in map(instance_state, entities) if state.key is None}
+        states = [instance_state(entity) for entity in entities]
+        related = [LoadedRelationships(entity) for entity in entities] if writing.has_relationships(states) else []
+        inserted = {state for state in states if state.key is None}
         pending = {*get_new(self), *get_modified(self)}
         # If the session already has an object for a row, that one receives the changes, and is written instead.
         copies, stored = self._attach(entities, assignments or {})
@@ -308,13 +309,20 @@ class AsyncJoinedSession(HookedSession):
         return joined
 
     def _attach(self, entities: Sequence[Any], assignments: Mapping[_State, Assignments]) -> writing.Attached:
+        states = [instance_state(entity) for entity in entities]
+        scopes = self._joined.objects.scopes
+        if not assignments and writing.stand_alone(self, states):  # This saves a tenth of the time of a large write.
+            stored = [state for state in states if state.key is not None]
+            for state in stored:
+                scopes.admit(state)
+            self.add_all(entities)
+            return [], stored
         linked = writing.list_linked_by_backrefs(self, entities)
-        if not linked and all(instance_state(entity).persistent for entity in entities):
+        if not linked and all(state.persistent for state in states):
             return [], []
         # Concurrent direct calls may share an unchanged parent, so it stays outside. That is not possible with a
         # listener, which may edit the parent.
         is_plain_call = not self._joined.objects.is_callers and not any(self._joined.pool.sessions.by_call[WRITES])
-        scopes = self._joined.objects.scopes
         with self.no_autoflush:
             return writing.attach(self, scopes, [*entities, *linked], assignments, skips_parents=is_plain_call)
 
@@ -333,7 +341,7 @@ class AsyncJoinedSession(HookedSession):
     def add(self, instance: object, *args: Any, **kwargs: Any) -> None:
         """Add an object. If it refers to an argument of `put` or `update`, link it to the session's object instead."""
         detached = self._joined.objects.detached
-        if detached is not None and hasattr(instance, STATE):
+        if detached is not None and hasattr(instance, STATE) and instance_state(instance).mapper.relationships:
             _, *related = writing.traverse(self, [instance_state(instance)])
             if any(state in detached and self.session_rows.get_known(state.obj()) is not None for state in related):
                 copies, _ = self._attach([instance], {})
