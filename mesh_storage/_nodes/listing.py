@@ -1,11 +1,12 @@
 """Convert named node filters and sort orders, such as `status=` and `"last_seen"`, to listing criteria."""
 
+import copy
 import operator
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import cache
 from hashlib import blake2s
-from typing import Any
+from typing import Any, Self
 
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -14,10 +15,11 @@ from sqlalchemy.sql.expression import Grouping
 
 from mesh_storage._mapping import pagination, validation
 from mesh_storage._mapping.column_codecs import internal
-from mesh_storage._mapping.criteria_cache import Bound, Rows, list_terms
+from mesh_storage._mapping.criteria_cache import Bound, Rows, list_terms, with_arrays
 from mesh_storage._mapping.model_info import ForUpdate, ModelInfo, model_of
-from mesh_storage._mapping.pagination import LIMIT, KeysetPosition, Listing
+from mesh_storage._mapping.pagination import LIMIT, KeysetPosition, Listing, Range, SortKey, split_ranges
 from mesh_storage._nodes.filters import NodeFilters
+from mesh_storage._nodes.last_seen import FEW_NODES, REPORTED_AT, Neighbors, Window
 from mesh_storage._nodes.selectors import Requirement, parse_selector
 from mesh_storage._postgres.query_plans import seek_expression
 from mesh_storage._postgres.statement import IDENTITIES, Plan
@@ -136,11 +138,9 @@ _ORDERS: dict[str, Any] = {
     "id": None,
     "name": Node.name,
     "created": _time("nodes.created"),
-    "last_seen": _time("greatest(by_id.updated_at, by_name.updated_at)"),
+    "last_seen": _time(REPORTED_AT),
 }
-_REPORTED_AT = sa.Column(
-    sa.quoted_name("greatest(by_id.updated_at, by_name.updated_at)", quote=False), sa.DateTime(timezone=True)
-)
+_REPORTED_AT = sa.Column(sa.quoted_name(REPORTED_AT, quote=False), sa.DateTime(timezone=True))
 _LAST_SEEN = {"last_seen": _REPORTED_AT, "-last_seen": _REPORTED_AT.desc()}
 """The terms for a descending order, or for one with further terms. A node without a state sorts last in both."""
 _SCAN_LIMIT = sa.literal_column("10000", sa.Integer)
@@ -212,9 +212,10 @@ class NodeListing[M](Listing[M]):
             part = sa.select(sa.func.lower(filters["name_contains"])).scalar_subquery()
             self.criteria.append(sa.func.strpos(sa.func.lower(Node.name).collate("C"), part) > sa.literal_column("0"))
         requirements = [] if (selector := given.get("selector")) is None else parse_selector(selector)
+        label_criteria = _build_label_criteria(requirements)
         if requirements:
             filters["selector"] = sorted(map(repr, map(tuple, requirements)))
-            self.criteria += _build_label_criteria(requirements)
+            self.criteria += label_criteria
         if (lost := given.get("lost")) is not None:
             filters["lost"] = validation.flag("lost", lost)
             is_only_filter = len(filters) == 1 and not own_criteria
@@ -243,10 +244,13 @@ class NodeListing[M](Listing[M]):
         self._index_plan = Plan.LISTING if own_criteria and not continues else Plan.PAGE
         self._counts_by_index = self._by_index or not own_criteria  # A count has no sort order that could mislead.
         self._leading = [NODES.columns[name] for name in narrowing if self._by_index]
+        self._indexed_criteria = label_criteria if self._uses_label_index else []
         for name, allowed in values.items():
             column = COLUMN_FILTERS.get(name, NODES.columns["status"])
             matches = seek_expression if self._by_index and None not in allowed else operator.eq
-            self.criteria.append(matches(column, allowed[0]) if len(allowed) == 1 else column.in_(allowed))
+            criterion = matches(column, allowed[0]) if len(allowed) == 1 else column.in_(allowed)
+            self.criteria.append(criterion)
+            self._indexed_criteria.append(criterion)
         terms = _ORDERS[self._named] if self._named else _resolve_last_seen(order_by)
         self._needs_states = any(isinstance(term, str) and term in _LAST_SEEN for term in list_terms(order_by))
         joined = self._join_last_seen(model.selected) if self._needs_states else selected
@@ -328,6 +332,89 @@ class NodeListing[M](Listing[M]):
         enough = sa.select(sa.func.count() == LIMIT).select_from(near).scalar_subquery()
         far = rows.where(matches, ~enough).order_by(matches, *order).limit(LIMIT)
         return sa.union_all(near.select().where(enough), far)
+
+
+class LastSeenListing[M](NodeListing[M]):
+    """A listing that sorts by the last heartbeat first. Its variants return the beginning of its page, or all of it."""
+
+    _window: Window | Neighbors | None = None
+    _is_only_for_few = False
+
+    @staticmethod
+    def suits(model: ModelInfo[Any], order_by: object, given: NodeFilters) -> bool:
+        """Return whether windows may speed up a listing on a single server. `lost=True` already scans the states."""
+        terms = list_terms(order_by)
+        is_by_last_seen = bool(terms) and isinstance(terms[0], str) and terms[0] in _LAST_SEEN
+        return is_by_last_seen and given.get("lost") is not True and model.is_library_table
+
+    @property
+    def is_descending(self) -> bool:
+        return self._expressions.order[0] is _LAST_SEEN["-last_seen"]
+
+    @property
+    def is_clamped(self) -> bool:
+        """Whether the sort key of a node without a state has the latest possible time, instead of NULL."""
+        return self._named == "last_seen"
+
+    def only_for_few(self) -> Self | None:
+        """Return a variant that is empty unless an index finds few nodes, or None if no filter has an index."""
+        return self._vary(_is_only_for_few=True) if self._indexed_criteria else None
+
+    def among_neighbors(self, place: KeysetPosition | None, limit: int) -> Self | None:
+        """Return a variant for the next `limit` ids, or None unless the id alone breaks the ties of a cursor's time."""
+        if place is None or place[0] is None or len(self._expressions.order) > 1:
+            return None
+        time, node_id = place
+        sorted_time = clamp_timestamp_sql(REPORTED_AT) if self.is_clamped else REPORTED_AT
+        return self._vary(_window=Neighbors(time, node_id, limit, self.is_descending, sorted_time))
+
+    def within(self, window: Window) -> Self:
+        """Return a variant that ends with a window."""
+        return self._vary(_window=window)
+
+    def page(self, place: KeysetPosition | None, limit: int) -> Bound:
+        statement, parameters = super().page(place, limit)
+        if self._window is None:
+            return statement, parameters
+        return statement, {**parameters, **self._window.list_parameters()}
+
+    def _vary(self, **attributes: object) -> Self:
+        variant = copy.copy(self)
+        vars(variant).update(attributes)
+        return variant
+
+    def _purpose(self) -> object:
+        segments = None if self._window is None else tuple(self._window.list_segments())
+        return super()._purpose(), segments, self._is_only_for_few and len(self._indexed_criteria)
+
+    def _split(self, keys: Sequence[SortKey], place: KeysetPosition | None, *, bound: bool) -> Iterator[Range]:
+        if self._is_only_for_few:
+            indexed = [with_arrays(criterion) for criterion in self._indexed_criteria]
+            matches = sa.select(sa.true()).select_from(NODES.table).where(*indexed).correlate(None)
+            has_many = matches.offset(sa.literal_column(str(FEW_NODES))).exists()
+            yield _sort_at_once(~has_many, keys, place, bound=bound)
+            return
+        if self._window is None:
+            yield from super()._split(keys, place, bound=bound)
+            return
+        parameters = self._window.list_parameters()
+        for segment in self._window.list_segments():
+            values = {name: value for name, value in parameters.items() if f":{name}" in segment.sql}
+            condition = sa.text(segment.sql).bindparams(**values)
+            cursor = place if segment.has_cursor else None
+            if segment.has_one_time:
+                for within, order in split_ranges(keys, cursor, bound=bound, skipped=1):
+                    yield [condition, *within], order
+            else:
+                yield _sort_at_once(condition, keys, cursor, bound=bound)
+
+
+def _sort_at_once(condition: Any, keys: Sequence[SortKey], place: KeysetPosition | None, *, bound: bool) -> Range:
+    """Return one range for all nodes after `place`. No index has their order, so several would repeat the lookups."""
+    conditions = [condition]
+    if place is not None:
+        conditions.append(sa.or_(*(sa.and_(*within) for within, _ in split_ranges(keys, place, bound=bound))))
+    return conditions, [key.ordered(has_nulls=True) for key in keys]
 
 
 def _can_use_label_index(requirements: Sequence[Requirement]) -> bool:

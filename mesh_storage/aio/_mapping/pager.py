@@ -31,8 +31,7 @@ class AsyncPager[M]:
             entities, cursor = await self._read_by_keys(after, limit)
             return Page([*entities], cast("Any", cursor))
         place = None if after is None or isinstance(after, StreamCursor) else listing.after(after)
-        reader = self._choose_reader(self._load)
-        rows, entities = await reader.select_batch(listing, self._load, place, limit + 1, limit)
+        rows, entities = await self.select_batch(place, limit + 1, limit)
         # The query has asked for one more row, which tells whether another page follows.
         if len(rows) <= limit:
             return Page([*entities], None)
@@ -55,12 +54,17 @@ class AsyncPager[M]:
         """Yield batches of rows with their objects. Each batch continues after the sort key of the previous one."""
         place: KeysetPosition | None = None
         while True:
-            reader = self._choose_reader(self._load)
-            rows, entities = await reader.select_batch(self._listing, self._load, place, size, size)
+            rows, entities = await self.select_batch(place, size, size)
             yield rows, entities
             if len(rows) < size:
                 return
             place = self._listing.place(rows[-1])
+
+    async def select_batch(
+        self, place: KeysetPosition | None, size: int, wanted: int
+    ) -> tuple[Sequence[Row], Iterable[M]]:
+        """Return up to `size` rows after the sort key `place`, and the objects of the first `wanted` rows."""
+        return await self._choose_reader(self._load).select_batch(self._listing, self._load, place, size, wanted)
 
     async def _read_by_keys(self, cursor: StreamCursor, size: int) -> tuple[Iterable[M], StreamCursor | None]:
         """Return the next batch of a stream whose sort keys may change, and the cursor after it."""
