@@ -27,8 +27,6 @@ from benchmarks.workloads import (
     readme_reads,
     single,
     telemetry,
-    threads,
-    versions,
     watched_tables,
 )
 
@@ -98,14 +96,8 @@ def _sizes(given: argparse.Namespace) -> list[int]:
 def _find_workloads() -> list[Workload]:
     if not direct_calls.WORKLOADS:
         print("skipping the throughput of direct calls: psycopg-pool is not installed")
-    modules = [direct_calls, single, readme_reads, bulk, raft, threads, versions]
-    try:
-        from benchmarks.workloads import aio, application_models
-    except ImportError as error:
-        print(f"skipping asyncio: {error}")
-    else:
-        modules += [aio, application_models]
-    modules.append(delivery)  # The delivery workloads run last, because they truncate the messages table.
+    # The delivery workloads run last, because they truncate the messages table.
+    modules = [direct_calls, single, readme_reads, bulk, raft, delivery]
     return [workload for module in modules for workload in module.WORKLOADS]
 
 

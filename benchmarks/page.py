@@ -31,19 +31,9 @@ _CALLS = (
     ("store one message", "psycopg"),
     ("store one message", "SQLAlchemy ORM"),
     ("get one state", "psycopg"),
-    ("async: store one message", "psycopg, asyncio"),
     ("store 10,000 messages by 1,000", "psycopg, arrays"),
-    ("compare and set one state, 8 threads", "psycopg, 8 threads"),
 )
-"""The workload and baseline of each row of the table "calls": the most common calls, and then clear losses."""
-_MODEL_CALLS = {
-    "get": ("get", "get"),
-    "add": ("add", "add"),
-    "get and update": ("get and update", "get and update"),
-    "a page of 50 with three criteria": ("a page of 50 by three criteria", "a page of 50"),
-    "add 1,000, per object": ("add 1,000", "add 1,000"),
-}
-"""Maps a row's label to the names of its "application model:" workload and its "fallback:" workload."""
+"""The workload and baseline of each row of the table "calls"."""
 _MEASUREMENTS = {
     "Raft": {
         "a million log entries": ("appending 1,000,000 entries in batches of 1,000", "{:.1f} s"),
@@ -156,34 +146,11 @@ def _other_comparisons(report: Report) -> str:
     rows = [
         [result.workload, _describe_baseline(result), f"{result.cpu_ratio:.2f}", format_throughput(result)]
         for result in report.comparisons
-        if not result.workload.startswith(("direct:", "application model:", "fallback:", "queue:"))
+        if not result.workload.startswith(("direct:", "queue:"))
         and (result.workload, result.baseline) not in (*_CALLS, *_IN_README)
         and (result is report.comparison(result.workload) or result.throughput_ratio < 1)
     ]
     return markdown.table(["Workload", "Baseline", "CPU ratio", "Throughput ratio"], rows, text_columns=2)
-
-
-def _application_models(report: Report) -> str:
-    rows = []
-    for label, (name, _) in _MODEL_CALLS.items():
-        first = report.comparison(workload := f"application model: {name}")
-        rows.append(
-            [
-                label,
-                f"{first.cpu_ours:,.0f}",
-                f"{first.cpu_ratio:.2f} × {'`uow.nodes`' if first.baseline == 'uow.nodes' else 'plain psycopg'}",  # noqa: RUF001
-                f"{report.comparison(workload, 'SQLAlchemy AsyncSession').cpu_baseline:,.0f}",
-                _optional(report, workload, "advanced-alchemy", lambda each: f"{1 / each.cpu_ratio:.1f}"),
-            ]
-        )
-    head = ["Call", "`uow.repository`, µs", "Relative to the baseline", "`AsyncSession`, µs"]
-    return markdown.table([*head, "advanced-alchemy relative to `uow.repository`"], rows)
-
-
-def _session_fallback(report: Report) -> str:
-    names = [name for _, name in _MODEL_CALLS.values()]
-    ratios = [f"{report.comparison(f'fallback: {name}').cpu_ratio:.2f}" for name in names]
-    return markdown.table(["", *names], [["CPU relative to a plain `AsyncSession`", *ratios]])
 
 
 def _node_listings(report: Report) -> str:
@@ -219,8 +186,6 @@ _TABLES: dict[str, Callable[[Report], str]] = {
     "environment": _environment,
     "direct calls": _direct_calls,
     "calls": _calls,
-    "application models": _application_models,
-    "Session fallback": _session_fallback,
     "node listings": _node_listings,
     "queues": _queues,
     "comparisons": _other_comparisons,

@@ -44,6 +44,7 @@ def _format_figures(report: Report) -> str:
         "Reading one message in a transaction": report.comparison(readme_reads.IN_TRANSACTION),
     }
     (latency,) = findings.load()["procrastinate"]
+    version = findings.load_version()
     rows = [
         [
             "Durable heartbeats from 256 tasks, which the library batches",
@@ -61,7 +62,7 @@ def _format_figures(report: Report) -> str:
         [
             "From `send` to the handler in another process",
             f"**{latency.baseline / latency.result:.1f} times** as fast as {findings.PEER}, by median latency",
-            f"{latency.result:.1f} ms",
+            f"{latency.result:.1f} ms" + ("" if version == report.version else f" in {version}"),
         ],
     ]
     return markdown.table(
@@ -78,7 +79,8 @@ def _format_jobs() -> str:
     return (
         f"These are the best cases. On [{len(jobs)} common jobs](benchmarks/README.md#common-jobs), the library takes "
         f"**{mean[3].strip('*')} times a plain Session's client CPU** on the geometric mean. It takes more in {slower} "
-        f'of them, and {float(worst[3]):.1f} times as much in the worst, "{worst[0]}".'
+        f'of them, and {float(worst[3]):.1f} times as much in the worst, "{worst[0]}". '
+        "[Start-up](benchmarks/README.md#start-up) is listed separately."
     )
 
 

@@ -15,6 +15,7 @@ from benchmarks.fleet.http_group import FileLimitError
 from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import FEATURES, Plan
 from benchmarks.fleet.run import find_largest, run_fleet, walk_to_limit
+from benchmarks.harness.limits import RECORD_HELP
 from tools.archives import PREVIOUS_COMMIT, MissingCommitError
 from tools.citus_cluster import ClusterError
 
@@ -26,8 +27,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         _update_page(given.page, report.load(given.json))
         return
     if given.check:
-        if not limits.check_limits(given.seconds, with_capacity=given.check == "capacity"):
-            sys.exit("a limit was missed")
+        if not limits.check_limits(given.seconds, with_capacity=given.check == "capacity", is_recording=given.record):
+            sys.exit("a limit is exceeded or missing")
         return
     for service, workers, tenants in product(given.service, given.workers or [None], given.tenants):
         run = partial(_run_repeatedly, _select_tenants(given, tenants), service, workers)
@@ -172,13 +173,14 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     add("--direct", action="store_true", help="connect the service directly to the Citus workers (citus_direct)")
     add("--json", type=Path, metavar="FILE", help="merge the result of each run into FILE")
+    add("--record", action="store_true", help=f"with --check, {RECORD_HELP}")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--page", type=Path, metavar="FILE", help="only update the tables in FILE, and the SVG next to it, from --json")
     add(
         "--check",
         choices=["latency", "capacity"],
-        help="compare a command's median with the psycopg service and the previous release, and exit with status 1 if "
-        "a limit is missed; capacity also searches for both capacities; only --seconds applies",
+        help="compare latency and CPU with the psycopg service, and exit with status 1 if a limit is exceeded; "
+        "capacity also compares with the previous release; only --seconds and --record apply",
     )
     add(
         "--soak",
@@ -214,6 +216,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="roll from a release (%(const)s) to this tree and back",
     )
     given = parser.parse_args(arguments)
+    if given.record and not given.check:
+        parser.error("--record writes the limits of --check; to save a run, pass --json")
     if given.seconds is None and given.check:
         given.seconds = limits.SECONDS
     elif given.seconds is None:

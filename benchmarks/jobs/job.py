@@ -1,9 +1,10 @@
 """A job, and the ways to run its two sides in a transaction."""
 
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 
+import sqlalchemy
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -28,6 +29,10 @@ class Job:
     """The number of rows in each table at the start of a round."""
     is_traced: bool = True
     """False if the job opens its own connections, which the trace cannot see."""
+    is_in_mean: bool = True
+    """False for the start-up and the empty unit of work, which have their own table."""
+    tracer: str | None = None
+    """The tool in `tracers.py` under which the job runs."""
 
 
 def run_within[T](scope: Callable[[], AbstractContextManager[T]], work: Work[T]) -> Side:
@@ -55,12 +60,12 @@ def run_within_async[T](
 class Clients:
     """A storage and plain Sessions on the same database."""
 
-    def __init__(self, storage: MeshStorage, engine: Engine) -> None:
+    def __init__(self, storage: MeshStorage, engine: Engine, session_class: type[Session] = Session) -> None:
         self.storage = storage
-        self.sessions = sessionmaker(engine, expire_on_commit=False)
+        self.sessions = sessionmaker(engine, class_=session_class, expire_on_commit=False)
         # A direct read sends no BEGIN, so its baseline must not send one either.
         autocommit = engine.execution_options(isolation_level="AUTOCOMMIT")
-        self.autocommit_sessions = sessionmaker(autocommit, expire_on_commit=False)
+        self.autocommit_sessions = sessionmaker(autocommit, class_=session_class, expire_on_commit=False)
 
     def pair(self, name: str, ours: Work[UnitOfWork], plain: Work[Session], *, calls: int = 1, **rows: int) -> Job:
         """Return a job whose sides each run in one transaction."""
@@ -73,3 +78,19 @@ class Clients:
             return work(uow.session, number)
 
         return self.pair(f"uow.session: {name}", ours, work, calls=calls, **rows)
+
+
+def add_driver(url: str) -> str:
+    """Return the URL with which SQLAlchemy uses psycopg."""
+    return url.replace("postgresql:", "postgresql+psycopg:")
+
+
+@contextmanager
+def open_clients(url: str, session_class: type[Session] | None = None) -> Generator[Clients]:
+    """Yield clients whose Sessions have this class on both sides."""
+    engine = sqlalchemy.create_engine(add_driver(url))  # OpenTelemetry replaces this function in its module.
+    try:
+        with MeshStorage.open(url, session_class=session_class) as storage:
+            yield Clients(storage, engine, session_class or Session)
+    finally:
+        engine.dispose()

@@ -12,11 +12,13 @@ from typing import Any, NamedTuple
 import psycopg
 
 from benchmarks.harness import protocol
+from benchmarks.harness.limits import Figure, Margin
+from benchmarks.jobs.goals import GOALS
 from benchmarks.jobs.job import Job, Side
 from benchmarks.jobs.models import digest_tables, seed_tables
 
 MIN_ROUNDS = 2
-MAX_ROUNDS = 25
+MAX_ROUNDS = 15
 
 
 class UnequalWorkError(Exception):
@@ -46,6 +48,14 @@ class Result(NamedTuple):
     @property
     def elapsed_ratio(self) -> float:
         return self.ours.elapsed_s / self.plain.elapsed_s
+
+    def list_figures(self) -> list[Figure]:
+        """Return the CPU ratio, followed by the counts."""
+        counts = {"round trips": self.ours.round_trips, "statements": self.ours.statements}
+        return [
+            Figure(f"{self.name}: CPU ratio", self.cpu_ratio, Margin.CPU, GOALS.get(self.name)),
+            *(Figure(f"{self.name}: {unit}", count, Margin.COUNT) for unit, count in counts.items() if count is not None),
+        ]
 
 
 class _Timing(NamedTuple):

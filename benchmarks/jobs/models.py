@@ -46,8 +46,17 @@ class Line(Base):
 
 
 LINES_PER_ORDER = 20
+INVOICES_PER_CUSTOMER = 3
+COMMANDS = 500
+"""The number of seeded messages that have one result each. Any further results belong to `BROADCAST`."""
+BROADCAST = f"m{COMMANDS + 1}"
 NAMES = [f"n{number}" for number in range(1, 201)]
 """The names of the first 200 rows of a seeded table."""
+
+
+def _format_uuid(number: str) -> str:
+    return f"lpad(to_hex({number}), 32, '0')::uuid"
+
 
 _BODY = json.dumps({"tags": ["a", "b", "c"], "owner": {"name": "ada", "floor": 3}, "ports": [22, 80, 443], "up": True})
 _SEEDS = {
@@ -57,10 +66,29 @@ _SEEDS = {
     "orders": "(name, size) SELECT 'n' || n, 0",
     "lines": f"(name, size, order_id) SELECT 'n' || n, 0, (n - 1) / {LINES_PER_ORDER} + 1",
     "nodes": "(node_id, node_name, ip_address) SELECT 'node_' || lpad(n::text, 26, '0'), 'n' || n, '10.0.0.1'",
+    "customers": f"""
+        (id, name, email, plan, region, credit)
+        SELECT {_format_uuid("n")}, 'n' || n, n || '@example.com', 'PAID', n % 2, 1
+    """,
+    "invoices": f"""
+        (customer_id, amount)
+        SELECT {_format_uuid(f"(n - 1) / {INVOICES_PER_CUSTOMER} + 1")}, n % {INVOICES_PER_CUSTOMER} + 1
+    """,
+    **dict.fromkeys(["tickets", "contracts", "audits"], "(name, size) SELECT 'n' || n, 0"),
+    "notes": "(name, size, deleted_at) SELECT 'n' || n, 0, CASE WHEN n % 50 = 0 THEN timestamptz 'epoch' END",
+    "assets": "(name, size, kind, ports) SELECT 'n' || n, 0, 'router', 8",
+    "profiles": """(name, size, options) SELECT 'n' || n, 0, '{"theme": "dark", "tags": ["a", "b"]}'""",
+    "mesh_messages": """
+        (id, from_node, to_node, content, queued) SELECT 'm' || n, 'api', 'gw', '{"action": "reboot", "delay": 5}', true
+    """,
+    "mesh_outcomes": f"""
+        SELECT 'm' || least(n, {COMMANDS + 1}), CASE WHEN n > {COMMANDS} THEN 'gw-' || n ELSE 'gw' END, 'done', 1,
+            now() + n * interval '1 ms', 'ok'
+    """,
 }
 """The columns and values of each table's row number `n`."""
-_GENERATED_COLUMNS = {"nodes": ["node_id", "created", "updated", "version"]}
-"""The columns whose values differ between equal runs. In the other tables, that is only `id`."""
+_GENERATED_COLUMNS = ["id", "node_id", "version", "created", "updated", "created_at", "updated_at", "timestamp", "settled_at"]
+"""The columns whose values differ between equal runs."""
 
 
 def format_node_id(number: int) -> str:
@@ -89,6 +117,6 @@ def digest_tables(connection: psycopg.Connection[Any]) -> dict[str, int | None]:
     digests = {}
     for table in _SEEDS:
         query = f"SELECT sum(hashtext((to_jsonb(stored) - %s::text[])::text)) FROM {table} AS stored"
-        ((digest,),) = connection.execute(query, [_GENERATED_COLUMNS.get(table, ["id"])])
+        ((digest,),) = connection.execute(query, [_GENERATED_COLUMNS])
         digests[table] = digest
     return digests

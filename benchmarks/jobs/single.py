@@ -1,6 +1,7 @@
 """The jobs that read or write one object in a unit of work. A `_plain` function is the Session's side."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 
 from sqlalchemy import delete, exists, func, select
@@ -91,7 +92,7 @@ def _delete_node_plain(session: Session, number: int) -> None:
 
 
 def list_jobs(clients: Clients) -> Iterator[Job]:
-    yield clients.pair("empty unit of work", _do_nothing, _do_nothing, calls=500)
+    yield replace(clients.pair("empty unit of work", _do_nothing, _do_nothing, calls=500), is_in_mean=False)
     yield clients.pair("get", _get_node, _get_node_plain, calls=40, nodes=100)
     yield clients.pair("get, edit node", _edit_node, _edit_node_plain, calls=40, nodes=100)
     yield clients.pair("get, edit JSON", _edit_document, _edit_document_plain, calls=40, documents=100)

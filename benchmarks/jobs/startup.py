@@ -10,7 +10,7 @@ from pathlib import Path
 from sqlalchemy import NullPool, create_engine, func, select
 from sqlalchemy.orm import Session
 
-from benchmarks.jobs.job import Job, Side, run_within
+from benchmarks.jobs.job import Job, Side, add_driver, run_within
 from mesh_storage import MeshStorage, Node
 from mesh_storage.testing import Databases
 
@@ -41,11 +41,6 @@ Base.metadata.create_all(engine)
 """
 
 
-def add_driver(url: str) -> str:
-    """Return the URL with which SQLAlchemy uses psycopg."""
-    return url.replace("postgresql:", "postgresql+psycopg:")
-
-
 def _run_python(folder: Path, url: str, *arguments: str) -> None:
     environment = os.environ | {"MESH_STORAGE_URL": url, "URL": add_driver(url)}
     process = subprocess.run(
@@ -69,7 +64,7 @@ def list_jobs(server: Databases, url: str, folder: Path) -> Iterator[Job]:
     """Create an Alembic project in the empty `folder`, and yield the jobs."""
 
     def define(name: str, ours: Side, plain: Side, *, calls: int = 1) -> Job:
-        return Job(f"start: {name}", ours, plain, calls, is_traced=False)
+        return Job(f"start: {name}", ours, plain, calls, is_traced=False, is_in_mean=False)
 
     def start_python(*arguments: str) -> Side:
         return lambda _number: _run_python(folder, url, *arguments)

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
+from decimal import Decimal
 from typing import Any
 
 from sqlalchemy import select
@@ -10,7 +11,10 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from benchmarks.jobs.models import Base, Item, build
+from benchmarks.jobs.service_models import Customer
 from mesh_storage import AlreadyExistsError, Node
+
+_CREDIT = Decimal(7)
 
 
 def edit(*entities: Any) -> int:
@@ -18,6 +22,8 @@ def edit(*entities: Any) -> int:
     for entity in entities:
         if isinstance(entity, Node):
             entity.port = 7
+        elif isinstance(entity, Customer):
+            entity.credit = _CREDIT
         else:
             entity.size = 7
     return len(entities)

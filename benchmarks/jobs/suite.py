@@ -7,14 +7,14 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import psycopg
-from sqlalchemy import create_engine
+from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from benchmarks.jobs import aio, bulk, direct, holding, single, startup
-from benchmarks.jobs.job import Clients, Job
+from benchmarks.jobs import aio, bulk, direct, features, holding, messages, own_methods, single, startup, tracers, web
+from benchmarks.jobs.job import Job, add_driver, open_clients
 from benchmarks.jobs.measurement import Meter
 from benchmarks.jobs.models import Base
-from mesh_storage import MeshStorage
+from benchmarks.jobs.service_models import AuditingSession, ServiceBase, SoftDeletingSession
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.testing import databases
 
@@ -23,8 +23,15 @@ async def _open_async_storage(url: str) -> AsyncMeshStorage:
     return await AsyncMeshStorage.open(url)
 
 
+def create_tables(url: str) -> None:
+    """Create the tables of the application's models."""
+    engine = create_engine(add_driver(url), poolclass=NullPool)
+    Base.metadata.create_all(engine)
+    ServiceBase.metadata.create_all(engine)
+
+
 @contextmanager
-def open_suite() -> Generator[tuple[list[Job], Meter]]:
+def open_suite() -> Generator[tuple[list[Job], tracers.IsolatingMeter]]:
     """Yield all jobs, and the meter that measures them."""
     with ExitStack() as stack:
         server = stack.enter_context(databases())
@@ -32,12 +39,12 @@ def open_suite() -> Generator[tuple[list[Job], Meter]]:
         url = stack.enter_context(server.fresh())
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
 
-        engine = create_engine(startup.add_driver(url))
-        stack.callback(engine.dispose)
-        Base.metadata.create_all(engine)
-        clients = Clients(stack.enter_context(MeshStorage.open(url)), engine)
+        create_tables(url)
+        clients = stack.enter_context(open_clients(url))
+        auditing = stack.enter_context(open_clients(url, AuditingSession))
+        soft_deleting = stack.enter_context(open_clients(url, SoftDeletingSession))
 
-        async_engine = create_async_engine(startup.add_driver(url))
+        async_engine = create_async_engine(add_driver(url))
         stack.callback(lambda: runner.run(async_engine.dispose()))
         async_storage = runner.run(_open_async_storage(url))
         stack.callback(lambda: runner.run(async_storage.close()))
@@ -48,6 +55,12 @@ def open_suite() -> Generator[tuple[list[Job], Meter]]:
             *bulk.list_jobs(clients),
             *holding.list_jobs(clients),
             *aio.list_jobs(async_storage, async_engine),
+            *web.list_jobs(clients, async_storage, async_engine),
+            *own_methods.list_jobs(clients),
+            *messages.list_jobs(clients),
+            *features.list_jobs(clients, auditing=auditing, soft_deleting=soft_deleting),
+            *tracers.list_jobs(clients),
             *startup.list_jobs(server, url, folder),
         ]
-        yield jobs, Meter(stack.enter_context(psycopg.connect(url, autocommit=True)), runner)
+        meter = Meter(stack.enter_context(psycopg.connect(url, autocommit=True)), runner)
+        yield jobs, tracers.IsolatingMeter(meter, url, stack)

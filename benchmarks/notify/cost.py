@@ -34,7 +34,8 @@ _COUNT_S = 2.0
 _LOGGED_AND_IDLE = ["logging_collector=on", "log_statement=all", "lc_messages='C'", "autovacuum=off"]
 """An automatic analysis commits, which makes readers query again."""
 _STATEMENT = re.compile(r"LOG:  (?:statement:|execute )")
-_POOL_SIZE: int = Settings.model_fields["pool_size"].default
+_GOAL = 1.11
+"""The cost with which a throughput is 0.9 of that without notifications."""
 
 
 def _build_settings(url: str, *, notify: bool) -> Settings:
@@ -50,12 +51,12 @@ def _compare(name: str, unit: str, measure: Callable[..., float], rounds: int) -
     ratios: list[float] = []
     for number in range(rounds):
         figures = {notify: measure(notify=notify) for notify in (number % 2 == 0, number % 2 == 1)}
-        if not figures[False]:
-            raise NotMeasuredError("even with notify=False, the result is 0")
+        if not all(figures.values()):
+            raise NotMeasuredError("a result is 0")
         baselines.append(figures[False])
         ratios.append(figures[True] / figures[False])
     baseline = median(baselines)
-    return Finding(name, baseline * median(ratios), unit, "`notify=False`", baseline, at_least=0.9 * baseline)
+    return Finding(name, "throughput", baseline * median(ratios), unit, "`notify=False`", baseline, _GOAL)
 
 
 def measure_writers() -> Iterator[Finding]:
@@ -144,8 +145,8 @@ def measure_idle_readers() -> Iterator[Finding]:
                 readers = Library(database.storage.url, kind, api, readers=_IDLE_READERS, is_idle=True)
                 statements, connections = _observe(admin, readers)
                 name = f"{_IDLE_READERS} idle readers ({kind}, {api})"
-                yield Finding(f"Statements of {name}", statements, "per second", "readers", _IDLE_READERS, at_most=10)
-                yield Finding(f"Connections of {name}", connections, "", "the pool", _POOL_SIZE, at_most=_POOL_SIZE + 5)
+                yield Finding(f"Statements of {name}", "idle", statements, "per second")
+                yield Finding(f"Connections of {name}", "idle", connections, "")
 
 
 def _observe(admin: psycopg.Connection[Any], readers: Library) -> tuple[float, int]:

@@ -35,7 +35,6 @@ _WARM_UP = 30
 """Procrastinate rotates four connections, each of which prepares a statement at its sixth use."""
 _PAUSE_S = 0.012, 0.038
 _PATIENCE_S = 60
-_LOADED_LIMIT_MS = 15
 _RAW = "raw NOTIFY"
 _WITHOUT_DISK = ["fsync=off"]
 """A raw NOTIFY does not wait for the disk, so the commits that are compared with it must not either."""
@@ -47,7 +46,7 @@ def measure_readers(samples: int) -> Iterator[Finding]:
         for kind in KINDS:
             for api in APIS:
                 ours, raw = _compare(samples, Library(url, kind, api), RawNotify(url))
-                yield Finding(f"Latency of a {kind}, {api}", ours, "ms", _RAW, raw, at_most=5 * raw + 3)
+                yield Finding(f"Latency of a {kind}, {api}", "latency", ours, "ms", _RAW, raw)
 
 
 def measure_procrastinate(samples: int) -> Iterator[Finding]:
@@ -56,7 +55,7 @@ def measure_procrastinate(samples: int) -> Iterator[Finding]:
         url = database.storage.url
         ours, peer = _compare(2 * samples, Library(url, "consumer", "async"), Procrastinate(url))
     yield Finding(
-        "From a durable `send` to the handler", ours, "ms", PEER, peer, at_most=peer / 2, tolerated=0.8 * peer
+        "From a durable `send` to the handler", "latency", ours, "ms", PEER, peer, goal=0.5
     )
 
 
@@ -64,7 +63,7 @@ def measure_etcd(samples: int) -> Iterator[Finding]:
     import_peer("aetcd")
     with _start_etcd() as port, durable_database() as database:
         ours, peer = _compare(2 * samples, Library(database.storage.url, "watch", "async"), Etcd(port))
-    yield Finding("From a durable `put` to a watch", ours, "ms", "etcd", peer, at_most=1.5 * peer)
+    yield Finding("From a durable `put` to a watch", "latency", ours, "ms", "etcd", peer, goal=1.5)
 
 
 def measure_many_watches(samples: int) -> Iterator[Finding]:
@@ -80,7 +79,7 @@ def _measure_loaded(name: str, samples: int, *, readers: int = 1, load: int = 0)
         url = database.storage.url
         for api in APIS:
             ours, raw = _compare(samples, Library(url, "watch", api, readers=readers, load=load), RawNotify(url))
-            yield Finding(f"{name}, {api}", ours, "ms", _RAW, raw, at_most=_LOADED_LIMIT_MS)
+            yield Finding(f"{name}, {api}", "latency", ours, "ms", _RAW, raw)
 
 
 def _compare(samples: int, *channels: Channel) -> list[float]:
