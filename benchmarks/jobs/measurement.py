@@ -54,7 +54,11 @@ class Result(NamedTuple):
         counts = {"round trips": self.ours.round_trips, "statements": self.ours.statements}
         return [
             Figure(f"{self.name}: CPU ratio", self.cpu_ratio, Margin.CPU, GOALS.get(self.name)),
-            *(Figure(f"{self.name}: {unit}", count, Margin.COUNT) for unit, count in counts.items() if count is not None),
+            *(
+                Figure(f"{self.name}: {unit}", count, Margin.COUNT)
+                for unit, count in counts.items()
+                if count is not None
+            ),
         ]
 
 

@@ -38,7 +38,9 @@ def _count_results(message_id: str, storage: MeshStorage, _number: int) -> objec
 
 
 def _count_results_plain(message_id: str, session: Session, _number: int) -> object:
-    settled, pending = (select(table.c.state).where(table.c.message_id == message_id) for table in (OUTCOMES, DELIVERIES))
+    settled, pending = (
+        select(table.c.state).where(table.c.message_id == message_id) for table in (OUTCOMES, DELIVERIES)
+    )
     states = settled.union_all(pending).subquery()
     counts = session.execute(select(states.c.state, func.count()).group_by(states.c.state))
     return Counter(dict(counts.all()))
@@ -68,7 +70,9 @@ def list_jobs(clients: Clients) -> Iterator[Job]:
         return Job(f"messages: {name}", *sides, calls, rows)
 
     for limit, calls in ((20, 20), (COMMANDS, 3)):
-        yield pair_reads(f"history of {limit}", partial(_read_history, limit), partial(_read_history_plain, limit), calls)
+        yield pair_reads(
+            f"history of {limit}", partial(_read_history, limit), partial(_read_history_plain, limit), calls
+        )
     for message_id, count in (("m1", 1), (BROADCAST, 10_000)):
         sides = partial(_count_results, message_id), partial(_count_results_plain, message_id)
         yield pair_reads(f"wait_for_results, {count:,} done", *sides, calls=10, broadcast=count)

@@ -87,7 +87,17 @@ _SEEDS = {
     """,
 }
 """The columns and values of each table's row number `n`."""
-_GENERATED_COLUMNS = ["id", "node_id", "version", "created", "updated", "created_at", "updated_at", "timestamp", "settled_at"]
+_GENERATED_COLUMNS = [
+    "id",
+    "node_id",
+    "version",
+    "created",
+    "updated",
+    "created_at",
+    "updated_at",
+    "timestamp",
+    "settled_at",
+]
 """The columns whose values differ between equal runs."""
 
 

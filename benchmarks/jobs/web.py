@@ -113,7 +113,9 @@ def _build_app_plain(sessions: async_sessionmaker[AsyncSession], sync_sessions: 
         return customer
 
     @app.get("/sync/{key}", response_model=_StoredCustomer)
-    def read_in_thread(key: uuid.UUID, session: Annotated[Session, Depends(begin_in_thread, scope="function")]) -> object:
+    def read_in_thread(
+        key: uuid.UUID, session: Annotated[Session, Depends(begin_in_thread, scope="function")]
+    ) -> object:
         return session.get_one(Customer, key)
 
     return app

@@ -54,9 +54,7 @@ def measure_procrastinate(samples: int) -> Iterator[Finding]:
     with durable_database() as database:
         url = database.storage.url
         ours, peer = _compare(2 * samples, Library(url, "consumer", "async"), Procrastinate(url))
-    yield Finding(
-        "From a durable `send` to the handler", "latency", ours, "ms", PEER, peer, goal=0.5
-    )
+    yield Finding("From a durable `send` to the handler", "latency", ours, "ms", PEER, peer, goal=0.5)
 
 
 def measure_etcd(samples: int) -> Iterator[Finding]:

@@ -36,6 +36,7 @@ LISTS: dict[str, dict[str, Any]] = {
         "order_by": "name",
     },
     "all, by last heartbeat": {"order_by": "last_seen"},
+    "all, by last heartbeat, newest first": {"order_by": "-last_seen"},
 }
 SIZES = (10_000, 1_000_000)
 ROUNDS = 7

@@ -18,9 +18,9 @@ from mesh_storage.models.base import clamp_timestamp_sql
 REPORTED_AT = "greatest(by_id.updated_at, by_name.updated_at)"
 """The time of a node's last heartbeat, in a query that joins the states under its id and its name."""
 
-WORTH_A_SCAN = 12
+WORTH_A_SCAN = 18
 """The number of sampled matches from which looking up all matches takes longer than reading one window."""
-FEW_NODES = 1500
+FEW_NODES = 2000
 """The number of matches below which the sample is not expected to reach `WORTH_A_SCAN`, whatever the fleet's size."""
 SAMPLE_SIZE = 140
 """The approximate size of the sample, in a fleet whose states are small."""

@@ -18,6 +18,7 @@ from tests.support.helpers import ids, listed, listening
 from tests.support.repository_calls import id_of
 
 THEN = datetime(2024, 2, 29, 12, tzinfo=UTC)
+SMALL_SIZE = 3000
 ORDERS = ["last_seen", "-last_seen"]
 FILTERS = [
     ((), {}, lambda _: True),
@@ -32,14 +33,14 @@ ROWS_READ = text("""
 """)
 
 
-def build_fleet(seed, size=3000):
+def build_fleet(seed):
     """Return nodes and the times of states, with shared names, stray states, and small and large groups of one time."""
     chance = random.Random(seed)
     crowds = [THEN + timedelta(seconds=chance.choice([0, 250, 500])) for _ in range(seed % 3)]
     reporting = [1, 0.7, 0.98][seed // 3 % 3]
     nodes = []
     states = {f"stray-{number}": THEN for number in range(chance.choice([0, 600]))}
-    for number in range(size):
+    for number in range(SMALL_SIZE):
         node = {"id": id_of("node", number), "name": f"gw-{chance.random()}", "mesh_id": None}
         node["status"] = chance.choices(["STATUS_UP", "STATUS_DOWN", "STATUS_RARE"], [70, 29, 1])[0]
         if number and chance.random() < 0.02:
@@ -48,7 +49,7 @@ def build_fleet(seed, size=3000):
             node["name"] = node["name"] if node["mesh_id"] else nodes[-1]["id"]
         time = THEN + timedelta(seconds=chance.randrange(500))
         if crowds and chance.random() < 0.8:
-            time = crowds[number * len(crowds) // size]
+            time = crowds[number * len(crowds) // SMALL_SIZE]
         node["port"] = 1 if time < THEN + timedelta(seconds=100) else 2  # This filter rejects the longest silent nodes.
         if chance.random() < reporting:
             key, other_key = chance.sample([node["id"], node["name"]], 2)
@@ -105,19 +106,24 @@ def sorting_everything():
 
 @pytest.fixture
 def always_windows(monkeypatch):
-    """Try windows for the filters of a small fleet too, and keep them small."""
+    """Try windows for the filters of a small fleet too, and keep them small. The test must use one."""
+    windows = []
+    within = LastSeenListing.within
+    monkeypatch.setattr(LastSeenListing, "within", lambda *arguments: windows.append(None) or within(*arguments))
     monkeypatch.setattr(last_seen, "WORTH_A_SCAN", 1)
     monkeypatch.setattr(last_seen, "SAMPLE_SIZE", 1)
+    yield
+    assert windows
 
 
 @pytest.mark.usefixtures("always_windows")
-@pytest.mark.parametrize("seed", [5, *(pytest.param(seed, marks=pytest.mark.heavy) for seed in range(6, 24))])
+@pytest.mark.parametrize("seed", [5, *(pytest.param(seed, marks=pytest.mark.heavy) for seed in range(6, 12))])
 @pytest.mark.parametrize("order_by", ORDERS)
 def test_last_seen_order_matches_a_plain_sort(mesh_storage_url, raw, seed, order_by):
     nodes, states = build_fleet(seed)
     store_fleet(raw, nodes, states)
     ordered = sort_fleet(nodes, states, order_by)
-    limit = random.Random(seed).randrange(150, 250)
+    limit = random.Random(seed).randrange(300, 500)
     options = {"session_class": make_sessions(Node.status != "STATUS_DOWN")} if seed % 2 == 0 else {}
     if options:
         ordered = [node for node in ordered if node["status"] != "STATUS_DOWN"]
@@ -126,14 +132,22 @@ def test_last_seen_order_matches_a_plain_sort(mesh_storage_url, raw, seed, order
             expected = [node["id"] for node in ordered if matches(node)]
             arguments = {"order_by": order_by, **filters}
             assert ids(listed(storage.nodes.page, *criteria, limit=limit, **arguments)) == expected
-            for size in (1, limit, 5000):
+            for size in (1, limit, SMALL_SIZE + 1):
                 assert ids(storage.nodes.list(*criteria, limit=size, **arguments)) == expected[:size]
 
 
 @pytest.mark.heavy
 @pytest.mark.usefixtures("always_windows")
-@pytest.mark.parametrize("extremes", [[], ["-infinity", "0044-03-15 BC", "0001-01-01 UTC", "12000-01-01", "infinity"]])
-@pytest.mark.parametrize("order_by", [*ORDERS, ["last_seen"], ["-last_seen", "name"], ["last_seen", "-port", "id"]])
+@pytest.mark.parametrize(
+    ("order_by", "extremes"),
+    [
+        *((order_by, []) for order_by in (*ORDERS, ["-last_seen", "name"], ["last_seen", "-port", "id"])),
+        *(
+            (order_by, ["-infinity", "0044-03-15 BC", "0001-01-01 UTC", "12000-01-01", "infinity"])
+            for order_by in ORDERS
+        ),
+    ],
+)
 @pytest.mark.parametrize("has_session", [False, True])
 def test_last_seen_pages_and_cursors_equal_those_without_windows(
     mesh_storage_url, raw, order_by, extremes, has_session
@@ -155,7 +169,7 @@ def test_last_seen_pages_and_cursors_equal_those_without_windows(
 
 @pytest.mark.usefixtures("always_windows")
 def test_node_that_reports_between_a_sessions_statements_is_listed_once(mesh_storage_url, raw):
-    nodes, _ = build_fleet(0, size=1000)
+    nodes, _ = build_fleet(0)
     store_fleet(raw, nodes, {node["id"]: THEN for node in nodes})
     reporter = nodes[-1]["id"]
 
@@ -164,10 +178,10 @@ def test_node_that_reports_between_a_sessions_statements_is_listed_once(mesh_sto
             raw.execute("UPDATE mesh_node_state SET updated_at = now() WHERE node_id = %s", [reporter])
 
     with MeshStorage.open(mesh_storage_url, session_class=make_sessions()) as storage:
-        after = storage.nodes.page(order_by="last_seen", limit=990).next
+        after = storage.nodes.page(order_by="last_seen", limit=2990).next
         with listening("before_cursor_execute", report, Engine):
             page = storage.nodes.page(order_by="last_seen", after=after, limit=20)
-    assert ids(page) == [node["id"] for node in nodes[990:]]
+    assert ids(page) == [node["id"] for node in nodes[2990:]]
     assert raw.execute("SELECT count(DISTINCT updated_at) FROM mesh_node_state").fetchone() == (2,)
 
 

@@ -63,7 +63,7 @@ class AsyncLastSeenPager[M](AsyncPager[M]):
                 start_crowd = window.end
             # The filters reject the next nodes, as `status="connected"` does with those that have been silent longest.
             # A second window may fail as well, so it must cost much less than the whole listing.
-            elif is_wide or matches < 4 * last_seen.WORTH_A_SCAN:
+            elif is_wide or matches < 3 * last_seen.WORTH_A_SCAN:
                 break
             else:
                 states *= 4
