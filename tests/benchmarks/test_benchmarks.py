@@ -144,9 +144,9 @@ def test_page_command_merges_a_partial_run(page_copy, tmp_path):
 def test_all_recorded_results_describe_the_version_that_the_performance_page_names():
     text = (ROOT / "docs/performance.md").read_text()
     named = set(re.findall(r"\b\d+\.\d+\.\d+(?:\.dev\d+)?\b", text))
-    assert named == {Report.from_json(page.RESULTS.read_text()).version}
-    assert named == {json.loads(findings.RESULTS.read_text())["version"]}
-    assert named == {result.version for result in fleet_report.load(readme.FLEET_RESULTS)}
+    version = Report.from_json(page.RESULTS.read_text()).version
+    assert named == {version, findings.load_version()}
+    assert {version} == {result.version for result in fleet_report.load(readme.FLEET_RESULTS)}
 
 
 def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: Path, tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ from contextlib import nullcontext
 import pytest
 
 from benchmarks.cost import __main__ as command
-from benchmarks.cost import cpu
-from benchmarks.cost.targets import CPU_LIMITS, TARGETS, Cost, find_misses, find_regressions
+from benchmarks.cost.report import Cost
+from benchmarks.harness import limits
 from tests.support.platforms import needs_linux
 from tools import archives
 
@@ -19,73 +19,48 @@ from tools import archives
 def test_calls_send_the_expected_statements_and_round_trips(api, mesh_storage_url):
     worker = [sys.executable, "-m", "benchmarks.cost.worker", api, mesh_storage_url.replace("+psycopg", "")]
     counts = json.loads(subprocess.check_output(worker, cwd=archives.ROOT))
-    assert counts == {name: [target.statements, target.round_trips] for name, target in TARGETS.items()}
+    recorded = limits.load()["cost"]
+    names = [name.removesuffix(": statements") for name in recorded if name.endswith(": statements")]
+    assert counts == {name: [recorded[f"{name}: statements"], recorded[f"{name}: round trips"]] for name in names}
 
 
-@pytest.mark.parametrize(
-    ("cost", "expected"),
-    [
-        (Cost(2, 1, 105), []),
-        (Cost(3, 2, 106), ["put state takes 106 instructions instead of 100"]),
-        (Cost(3, 3, 90), ["put state takes 3 round trips instead of 2"]),
-        (Cost(4, 2, 90), ["put state takes 4 statements instead of 3"]),
-    ],
-)
-def test_each_count_can_be_a_regression(cost, expected):
-    assert [*find_regressions({"put state": cost}, {"put state": Cost(3, 2, 100)})] == expected
+@pytest.fixture
+def fake_counts(benchmark_page, monkeypatch):
+    """Record a call's counts, and return a function that sets those of the async API in each layout."""
 
+    def install(*layouts):
+        def measure(_server, _tree, api, _only, layout):
+            return {"get state": layouts[layout] if api == "async" else Cost(2, 1, 100)}
 
-def test_counts_of_model_calls_are_compared_with_the_release_too():
-    regressions = find_regressions({"get node": Cost(1, 1, 106)}, {"get node": Cost(1, 1, 100)})
-    assert [*regressions] == ["get node takes 106 instructions instead of 100"]
-
-
-@pytest.mark.parametrize(("times", "fails"), [([55], False), ([60, 56, 54], False), ([60, 60, 60, 56], True)])
-def test_cpu_limit_fails_only_if_every_process_exceeds_it(times, fails, monkeypatch):
-    remaining = {"sync": [10], "async": [*times]}
-    monkeypatch.setattr(cpu, "measure", lambda api, calls, _: dict.fromkeys(calls, (remaining[api].pop(0), 100)))
-    message = "^page of 100, unit of work, async takes 0.560 times the CPU of Session, but the limit is 0.55$"
-    with pytest.raises(SystemExit, match=message) if fails else nullcontext():
-        command.main(["--cpu", "--only", "page of 100, unit of work", "--against", ""])
-    assert remaining == {"sync": [], "async": []}
-
-
-@pytest.mark.heavy
-@pytest.mark.parametrize("api", ["sync", "async"])
-def test_every_call_with_a_cpu_limit_is_timed(api, monkeypatch):
-    monkeypatch.setattr(cpu, "ROUNDS", 1)
-    assert cpu.measure(api, CPU_LIMITS, archives.ROOT).keys() == CPU_LIMITS.keys()
-
-
-def test_calls_are_compared_with_their_own_baselines():
-    counts = {"get message": 64, "get state": 62, "get node": 300}
-    misses = find_misses({name: Cost(1, 1, n) for name, n in counts.items()}, dict.fromkeys(counts, Cost(1, 1, 100)))
-    assert [miss.split(" times")[0] for miss in misses] == ["get message takes 0.640"]
-
-
-@pytest.mark.parametrize(
-    ("layouts", "exceeded"),
-    [([""], ""), (["put", ""], ""), (["put", "put page", "page"], ""), (["put page", "put", "put", "page put"], "put")],
-)
-def test_gate_fails_only_for_a_limit_that_every_layout_exceeds(layouts, exceeded, monkeypatch):
-    counted = []
-
-    def check(*_arguments, layout):
-        counted.append(layout)
-        return {name: name for name in layouts[layout].split()}
+        monkeypatch.setattr(command, "_measure", measure)
 
     monkeypatch.setattr(command.shutil, "which", lambda name: name if name == "valgrind" else None)
-    monkeypatch.setattr(command, "_check", check)
-    monkeypatch.setattr(command, "CPU_LIMITS", {})
-    with pytest.raises(SystemExit, match=f"^{exceeded}$") if exceeded else nullcontext():
-        command.main(["--against", ""])
-    assert counted == [*range(len(layouts))]
+    install(Cost(2, 1, 200))
+    command.main(["--record"])
+    assert "| get state | 2 | 1 | 0 | 0 | 1.00 | 1.05 | 0.63 | 2.00 | 2.1 |" in benchmark_page.read_text()
+    return install
 
 
-@pytest.mark.parametrize(("valgrind", "remedy"), [(None, "apt-get install valgrind"), ("valgrind", "--against ''")])
+@pytest.mark.parametrize(
+    ("layouts", "message"),
+    [
+        ([Cost(2, 1, 210)], None),
+        ([*[Cost(2, 1, 220)] * 3, Cost(2, 1, 200)], None),
+        ([Cost(2, 1, 211)] * 4, "async instructions / pool is 2.11, but the limit is 2.1"),
+        ([Cost(3, 1, 200)] * 4, "statements is 3, but the limit is 2"),
+        ([Cost(2, 2, 200)] * 4, "round trips is 2, but the limit is 1"),
+    ],
+)
+def test_count_fails_if_it_exceeds_its_limit_in_every_layout(fake_counts, layouts, message):
+    fake_counts(*layouts)
+    with pytest.raises(SystemExit, match=f"^get state: {message}$") if message else nullcontext():
+        command.main([])
+
+
+@pytest.mark.parametrize(("valgrind", "remedy"), [(None, "apt-get install valgrind"), ("valgrind", "check the commit")])
 def test_missing_valgrind_or_history_names_the_remedy(valgrind, remedy, monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(command.shutil, "which", lambda _: valgrind)
     monkeypatch.setattr(archives, "ROOT", tmp_path)
     with pytest.raises(SystemExit, match=r"^2$"):
-        command.main([])
+        command.main(["--against", "HEAD"])
     assert remedy in capsys.readouterr().err

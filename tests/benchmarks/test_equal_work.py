@@ -20,7 +20,7 @@ from benchmarks.baselines import queues
 from benchmarks.cost import baseline as counted_baseline
 from benchmarks.harness.comparison import WARM_UP_CALLS
 from benchmarks.harness.database import durable_database
-from benchmarks.workloads import aio, application_models, bulk, raft, readme_reads, single, versions
+from benchmarks.workloads import bulk, raft, readme_reads, single
 from mesh_storage import MeshStorage, Node, Settings
 from tests.support.platforms import needs_linux
 
@@ -28,7 +28,7 @@ pytestmark = [needs_linux("the bundled server's log"), pytest.mark.one_server]
 
 WORKLOADS = [
     workload
-    for module in (single, readme_reads, aio, application_models, raft, bulk)
+    for module in (single, readme_reads, raft, bulk)
     for workload in module.WORKLOADS
     if workload.turns > 1 or module is bulk  # Concurrent workloads have no single call to compare.
 ]
@@ -38,15 +38,8 @@ DIFFERENCES = {
     ("stream 200,000 messages", "psycopg, server-side cursor"): ("begins", "commits", "statements"),
     ("store 10,000 messages by 1,000", "SQLAlchemy ORM"): VALUES,
     ("store 10,000 messages by 1,000", "advanced-alchemy"): VALUES,
-    ("application model: add 1,000", "SQLAlchemy AsyncSession"): VALUES,
-    ("application model: add 1,000", "advanced-alchemy"): VALUES,
-    ("application model: get and update", "SQLAlchemy AsyncSession"): ("statements",),
-    ("application model: get and update", "advanced-alchemy"): ("statements",),
-    ("fallback: get and update", "SQLAlchemy AsyncSession"): ("statements",),
-    ("fallback: get and update", "advanced-alchemy"): ("statements",),
 }
-"""The counts that differ because a baseline uses COPY, a cursor, or VALUES instead of arrays, as its figure says, or
-because only `update` locks and checks its row first."""
+"""The counts that differ because a baseline uses COPY, a cursor, or VALUES instead of arrays, as its figure says."""
 INTENDED = {
     r"SELECT set_config\('(mesh_storage\.saved_settings|enable_)": "The library chooses the index of some statements.",
     r"SET LOCAL client_min_messages": "After a Session, the COMMIT must still report a cancelled wait for a standby.",
@@ -167,17 +160,6 @@ def test_counted_baseline_generates_its_ids_as_the_library_does(
             monkeypatch.setattr(counted_baseline, name, lambda _: None)
         theirs = count_ulids(counted_baseline.build_calls(mesh_storage_url)[f"add {count:,} nodes"])
     assert theirs == ours > 0
-
-
-def test_compare_and_set_reads_outside_a_transaction_on_both_sides(database):
-    database.storage.state.put("counter", b"0")
-    with database.connection(autocommit=True) as connection:
-        sides = [
-            partial(versions._count_by_library, database.storage),
-            partial(versions._count_by_psycopg, connection.cursor()),
-        ]
-        ours, theirs = record_in_turns(database, sides)
-    assert theirs == ours
 
 
 @pytest.mark.parametrize("batch", [1, 50])

@@ -1,7 +1,6 @@
 """The jobs that `make bench` compares with a Session, and the rules by which they fail. Speed is not asserted."""
 
 import asyncio
-import shutil
 import subprocess
 import sys
 from contextlib import nullcontext
@@ -12,14 +11,13 @@ import psycopg
 import pytest
 from sqlalchemy import NullPool, create_engine
 
+from benchmarks.harness import limits
 from benchmarks.jobs import __main__ as command
 from benchmarks.jobs import measurement
-from benchmarks.jobs.job import Job
-from benchmarks.jobs.limits import LIMITS
+from benchmarks.jobs.goals import GOALS
+from benchmarks.jobs.job import Job, add_driver
 from benchmarks.jobs.measurement import Cost, Meter, Result, UnequalWorkError
-from benchmarks.jobs.models import Base
-from benchmarks.jobs.startup import add_driver
-from benchmarks.jobs.suite import open_suite
+from benchmarks.jobs.suite import create_tables, open_suite
 from tests.support.platforms import needs_linux
 from tools.archives import ROOT
 
@@ -27,14 +25,14 @@ pytestmark = [pytest.mark.one_server, needs_linux("psycopg traces the protocol o
 
 
 @pytest.fixture
-def fake_suite(monkeypatch):
+def fake_suite(benchmark_page, monkeypatch):  # noqa: ARG001
     """Return a function that replaces the jobs. Each measurement takes the next CPU ratio of its job."""
 
-    def install(ratios, round_trips=3):
+    def install(ratios, round_trips=3, statements=5):
         def measure(job, _seconds):
-            return Result(job.name, Cost(ratios[job.name].pop(0), 1, round_trips, 5), Cost(1, 2, 4, 4))
+            return Result(job.name, Cost(ratios[job.name].pop(0), 1, round_trips, statements), Cost(1, 2, 4, 4))
 
-        jobs = [Job(name, str, str) for name in ratios]
+        jobs = [Job(name, str, str, is_in_mean=not name.startswith("start")) for name in ratios]
         monkeypatch.setattr(command, "open_suite", lambda: nullcontext((jobs, SimpleNamespace(measure=measure))))
 
     return install
@@ -44,7 +42,7 @@ def fake_suite(monkeypatch):
 def meter(mesh_storage_url, monkeypatch):
     # The meter must not freeze or unfreeze the objects of the test process.
     monkeypatch.setattr(measurement, "gc", Mock())
-    Base.metadata.create_all(create_engine(add_driver(mesh_storage_url), poolclass=NullPool))
+    create_tables(mesh_storage_url)
     with psycopg.connect(mesh_storage_url, autocommit=True) as connection, asyncio.Runner() as runner:
         yield Meter(connection, runner)
 
@@ -52,18 +50,31 @@ def meter(mesh_storage_url, monkeypatch):
 @pytest.mark.heavy
 def test_command_measures_the_chosen_jobs():
     arguments = ["--only", "^direct get$|direct page", "--seconds", "0"]
-    output = subprocess.check_output([sys.executable, "-m", "benchmarks.jobs", *arguments], cwd=ROOT, text=True)
-    rows = [line.strip("| ").split(" | ") for line in output.splitlines()[2:-1]]
-    assert [row[0] for row in rows] == ["direct get", "async: direct page of 50"]
-    assert rows[0][5:] == ["1 (1)", "1 (1)"]
+    # On a busy machine, a limit may be exceeded.
+    run = subprocess.run(
+        [sys.executable, "-m", "benchmarks.jobs", *arguments], cwd=ROOT, text=True, capture_output=True, check=False
+    )
+    rows = [line.strip("| ").split(" | ") for line in run.stdout.partition("\n\n")[0].splitlines()[2:]]
+    assert [row[0] for row in rows] == ["direct get", "async: direct page of 50"], run.stderr
+    assert rows[0][-2:] == ["1 (1)", "1 (1)"]
 
 
 @pytest.mark.heavy
-def test_every_limit_belongs_to_one_job():
+def test_every_job_has_a_limit_and_every_goal_a_job():
     with open_suite() as (jobs, _):
         names = {job.name for job in jobs}
-    assert len(names) == len(jobs) == 41
-    assert LIMITS.keys() <= names
+    assert len(names) == len(jobs)
+    assert {name.rpartition(": ")[0] for name in limits.load()["jobs"]} == {*names, "geometric mean"}
+    assert GOALS.keys() <= names
+
+
+@pytest.mark.heavy
+def test_tracers_leave_no_listener_in_the_process_of_the_other_jobs(monkeypatch):
+    monkeypatch.setattr(measurement, "gc", Mock())
+    with open_suite() as (jobs, meter):
+        results = [meter.measure(job, seconds=0) for job in jobs if job.tracer and job.name.endswith(": get")]
+    assert len(results) == 3
+    assert not create_engine(add_driver("postgresql://"), poolclass=NullPool).dispatch.before_cursor_execute
 
 
 def test_sides_must_return_the_same_values(meter):
@@ -81,42 +92,43 @@ def test_sides_must_leave_the_same_rows(meter):
         meter.measure(job, seconds=0)
 
 
-@pytest.mark.parametrize(("ratios", "fails"), [([0.55], False), ([0.6, 0.6, 0.5], False), ([0.6, 0.6, 0.56], True)])
-def test_job_fails_only_if_three_measurements_exceed_its_limit(fake_suite, ratios, fails):
-    remaining = {"direct add": [*ratios], "get": [0.5]}
-    fake_suite(remaining)
-    message = r"^direct add takes 0.560 times the CPU of a Session, but the limit is 0.55$"
-    with pytest.raises(SystemExit, match=message) if fails else nullcontext():
-        command.main([])
-    assert remaining == {"direct add": [], "get": []}
+@pytest.fixture
+def _recorded(fake_suite):
+    fake_suite({"get, edit JSON": [1], "get": [0.25], "start: import": [9]})
+    command.main(["--record"])
 
 
-@pytest.mark.parametrize(("name", "limit"), [("edit 1,000 accounts", 3), ("edit 10,000 nodes", 25)])
-def test_versioned_edit_fails_with_too_many_round_trips(fake_suite, name, limit):
-    fake_suite({name: [0.2]}, round_trips=limit)
-    command.main([])
-    fake_suite({name: [0.2] * 3}, round_trips=limit + 1)
-    with pytest.raises(SystemExit, match=f"^{name} takes {limit + 1} round trips, but the limit is {limit}$"):
-        command.main([])
-
-
-def test_mean_is_checked_only_if_all_jobs_run(fake_suite):
-    fake_suite({"get": [2, 2], "direct get": [0.5]})
-    command.main(["--only", "^get"])
-    with pytest.raises(SystemExit, match=r"^the geometric mean of the CPU ratios is 1.000, but the limit is 0.75$"):
-        command.main([])
-
-
-def test_page_gets_the_whole_table_even_if_a_limit_is_missed(fake_suite, tmp_path):
-    page = shutil.copy(ROOT / "benchmarks/README.md", tmp_path / "page.md")
-    fake_suite({"direct add": [1] * 3, "get": [0.25]})
-    with pytest.raises(SystemExit, match=r"^direct add"):
-        command.main(["--page", str(page)])
+@pytest.mark.usefixtures("_recorded")
+def test_page_gets_goals_and_a_mean_without_the_start_up(benchmark_page):
     assert (
-        "| direct add | 1,000.0 | 1,000.0 | 1.00 | 0.50 | 3 (5) | 4 (4) | 0.55 (missed) |\n"
-        "| get | 250.0 | 1,000.0 | 0.25 | 0.50 | 3 (5) | 4 (4) |  |\n"
-        "| **Geometric mean of all 2 jobs** |  |  | **0.50** |  |  |  | 0.75 |\n\n"
-    ) in page.read_text()
+        "| get, edit JSON | 1,000.0 | 1,000.0 | 1.00 | 1.3 | 0.55 | 0.50 | 3 (5) | 4 (4) |\n"
+        "| get | 250.0 | 1,000.0 | 0.25 | 0.325 |  | 0.50 | 3 (5) | 4 (4) |\n"
+        "| **Geometric mean of these 2 jobs** |  |  | **0.50** | 0.55 |  |  |  |  |\n\n"
+    ) in benchmark_page.read_text()
+    assert "| start: import |" in benchmark_page.read_text().partition("generated table: start-up")[2]
+
+
+@pytest.mark.usefixtures("_recorded")
+@pytest.mark.parametrize(
+    ("ratio", "counts", "message"),
+    [
+        (0.33, {}, "CPU ratio is 0.33, but the limit is 0.325"),
+        (0.25, {"round_trips": 4}, "round trips is 4, but the limit is 3"),
+        (0.25, {"statements": 6}, "statements is 6, but the limit is 5"),
+    ],
+)
+def test_job_fails_if_its_cpu_or_a_count_exceeds_the_limit(fake_suite, ratio, counts, message):
+    fake_suite({"get": [ratio] * 3, "other": []}, **counts)
+    with pytest.raises(SystemExit, match=f"^get: {message}$"):
+        command.main(["--only", "get"])
+
+
+@pytest.mark.usefixtures("_recorded")
+def test_mean_is_checked_only_if_all_jobs_run(fake_suite):
+    fake_suite({"get, edit JSON": [1.2] * 2, "get": [0.3] * 2, "start: import": [9]})
+    command.main(["--only", "^get"])
+    with pytest.raises(SystemExit, match=r"^geometric mean: CPU ratio is 0.6, but the limit is 0.55$"):
+        command.main([])
 
 
 @pytest.mark.parametrize(
@@ -124,8 +136,6 @@ def test_page_gets_the_whole_table_even_if_a_limit_is_missed(fake_suite, tmp_pat
     [
         (["--only", "("], "not a regular expression"),
         (["--only", "put"], "choose from: get"),
-        (["--only", "get", "--page", "page.md"], "cannot be combined"),
-        (["--page", str(ROOT / "README.md")], "has no generated table"),
     ],
 )
 def test_invalid_arguments_are_rejected_before_measuring(fake_suite, arguments, message, capsys):

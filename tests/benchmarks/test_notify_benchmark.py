@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from benchmarks.harness.limits import Limits
 from benchmarks.notify import __main__ as command
 from benchmarks.notify import cost, findings, latency
 from benchmarks.notify.findings import Finding
@@ -17,14 +18,15 @@ def own_environment(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("target", "status"), [({"at_most": 2}, 0), ({"at_most": 1.9}, 1), ({"at_least": 2}, 0), ({"at_least": 2.1}, 1)]
+    ("kind", "result", "status"), [("throughput", 4, 0), ("throughput", 3, 1), ("latency", 6, 0), ("latency", 9, 1)]
 )
-def test_command_fails_if_a_target_is_missed(monkeypatch, capsys, target, status):
-    monkeypatch.setattr(cost, "measure_writers", lambda: [Finding("Writers", 2, "per second", "other", 4, **target)])
+def test_command_fails_if_a_limit_is_exceeded(set_recorded, monkeypatch, capsys, kind, result, status):
+    set_recorded(notify={"Writers": 1})
+    monkeypatch.setattr(cost, "measure_writers", lambda: [Finding("Writers", kind, result, "", "other", 4, goal=0.5)])
     assert command.main(["--only", "writers"]) == status
     output = capsys.readouterr().out
-    assert "| Writers | other: 4 | 2 per second | 0.50 |" in output
-    assert ("Missed: Writers" in output) == bool(status)
+    assert f"| Writers | other: 4 | {result} |" in output
+    assert ("but the limit is" in output) == bool(status)
 
 
 def test_command_fails_and_names_the_package_if_etcd_is_missing(monkeypatch, capsys):
@@ -36,11 +38,10 @@ def test_command_fails_and_names_the_package_if_etcd_is_missing(monkeypatch, cap
     )
 
 
-def test_recording_one_measurement_keeps_the_others(monkeypatch, tmp_path):
-    for name in ("RESULTS", "PAGE"):
-        monkeypatch.setattr(findings, name, shutil.copyfile(getattr(findings, name), tmp_path / name))
+@pytest.mark.usefixtures("benchmark_page")
+def test_recording_one_measurement_keeps_the_others(monkeypatch):
     before = findings.load()
-    finding = Finding("Writers", 2, "per second", "other", 4, at_least=1)
+    finding = Finding("Writers", "throughput", 2, "per second", "other", 4)
     monkeypatch.setattr(cost, "measure_writers", lambda: [finding])
     command.main(["--only", "writers", "--record"])
     assert findings.load() == before | {"writers": [finding]}
@@ -49,7 +50,7 @@ def test_recording_one_measurement_keeps_the_others(monkeypatch, tmp_path):
 
 def test_benchmark_page_shows_the_recorded_findings():
     recorded = [finding for group in findings.load().values() for finding in group]
-    assert findings.format_table(recorded) in findings.PAGE.read_text()
+    assert findings.format_table(recorded, Limits("notify")) in findings.PAGE.read_text()
 
 
 @pytest.mark.heavy
