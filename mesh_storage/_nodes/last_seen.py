@@ -32,8 +32,8 @@ def _count_pages(table: str) -> str:
 
 
 _STATE_PAGES = _count_pages("mesh_node_state")
-# The sample has every eighth node of about 32 pages. It is smaller in a fleet that is small, or not much larger than the
-# requested page, so that such a fleet never reaches `WORTH_A_SCAN`.
+# The sample has every eighth node of about 32 pages. It is smaller if the fleet is small, or not much larger than the
+# requested page, so that such a fleet stays below `WORTH_A_SCAN`.
 _IS_SAMPLED = f"""
     nodes.node_id = ANY(ARRAY(
         SELECT sampled.node_id FROM nodes AS sampled TABLESAMPLE SYSTEM (
@@ -41,7 +41,7 @@ _IS_SAMPLED = f"""
         ) REPEATABLE (0)
         WHERE hashtext(sampled.node_id) & 7 = 0
     ))
-"""  # noqa: S608 - no user input
+"""
 
 
 @lru_cache
@@ -105,14 +105,16 @@ def select_outlook(*, is_descending: bool, skips_start: bool, is_wide: bool) -> 
             WHERE time <> (SELECT time FROM furthest)
         ), crowd AS MATERIALIZED (
             SELECT min(node_id COLLATE "C") AS first_key, max(node_id COLLATE "C") AS last_key FROM mesh_node_state
-            WHERE (SELECT has_more AND NOT is_enough FROM furthest, earlier) AND updated_at = (SELECT time FROM furthest)
+            WHERE (SELECT has_more AND NOT is_enough FROM furthest, earlier)
+                AND updated_at = (SELECT time FROM furthest)
             HAVING count(*) > :size + {_STATE_PAGES}
         )
         SELECT {clamp(start)}, {clamp("furthest.time")},
-            CASE WHEN NOT has_more THEN NULL WHEN is_enough THEN {clamp("earlier.time")} ELSE {clamp("furthest.time")} END,
+            CASE WHEN is_enough AND has_more THEN {clamp("earlier.time")}
+                WHEN has_more THEN {clamp("furthest.time")} END,
             first_key, last_key
         FROM furthest CROSS JOIN earlier LEFT JOIN crowd ON true
-        """,  # noqa: S608 - no user input
+        """,
         plan=Plan.FREE,
         start="text",
         size="bigint",
@@ -138,7 +140,7 @@ def _filter_only(condition: str) -> str:
 _HAS_NO_STATE = f"""
     NOT EXISTS (SELECT FROM mesh_node_state AS own WHERE own.node_id = nodes.node_id AND own.updated_at IS NOT NULL)
     AND {_filter_only(f"{REPORTED_AT} IS NULL")}
-"""  # noqa: S608 - no user input
+"""
 
 
 def _match_crowd(name: str) -> str:
@@ -156,7 +158,7 @@ def _match_keys(times: str) -> str:
             SELECT owner.node_id FROM nodes AS owner
             WHERE owner.node_id = ANY(ARRAY(TABLE near)) OR owner.node_name = ANY(ARRAY(TABLE near))
         ))
-    """  # noqa: S608 - no user input
+    """
 
 
 class Neighbors(NamedTuple):
@@ -178,7 +180,7 @@ class Neighbors(NamedTuple):
                     ORDER BY node_id {direction} LIMIT :window_limit
                 ) AS neighbors
             ) {after}= nodes.node_id
-        """  # noqa: S608 - no user input
+        """
         yield Segment(sql, has_one_time=True, has_cursor=True)
 
     def list_parameters(self) -> dict[str, object]:

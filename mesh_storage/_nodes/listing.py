@@ -185,6 +185,12 @@ def _check_value(name: str, value: object) -> Any:
     return validation.text(name, value) if is_text else validation.of_column(name, column).one(value)
 
 
+def _match_values(name: str, allowed: Sequence[Any], *, by_index: bool) -> Any:
+    column = COLUMN_FILTERS.get(name, NODES.columns["status"])
+    matches = seek_expression if by_index and None not in allowed else operator.eq
+    return matches(column, allowed[0]) if len(allowed) == 1 else column.in_(allowed)
+
+
 class NodeListing[M](Listing[M]):
     """A listing of the nodes that match all of the given filters."""
 
@@ -244,13 +250,9 @@ class NodeListing[M](Listing[M]):
         self._index_plan = Plan.LISTING if own_criteria and not continues else Plan.PAGE
         self._counts_by_index = self._by_index or not own_criteria  # A count has no sort order that could mislead.
         self._leading = [NODES.columns[name] for name in narrowing if self._by_index]
-        self._indexed_criteria = label_criteria if self._uses_label_index else []
-        for name, allowed in values.items():
-            column = COLUMN_FILTERS.get(name, NODES.columns["status"])
-            matches = seek_expression if self._by_index and None not in allowed else operator.eq
-            criterion = matches(column, allowed[0]) if len(allowed) == 1 else column.in_(allowed)
-            self.criteria.append(criterion)
-            self._indexed_criteria.append(criterion)
+        by_value = [_match_values(name, allowed, by_index=self._by_index) for name, allowed in values.items()]
+        self.criteria += by_value
+        self._indexed_criteria = [*label_criteria, *by_value] if self._uses_label_index else by_value
         terms = _ORDERS[self._named] if self._named else _resolve_last_seen(order_by)
         self._needs_states = any(isinstance(term, str) and term in _LAST_SEEN for term in list_terms(order_by))
         joined = self._join_last_seen(model.selected) if self._needs_states else selected

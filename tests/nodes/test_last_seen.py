@@ -1,4 +1,4 @@
-"""Listings by last heartbeat in fleets that are large enough for windows: their results, and the rows that they read."""
+"""Listings by last heartbeat in fleets that are large enough for windows: their results, and the rows they read."""
 
 import os
 import random

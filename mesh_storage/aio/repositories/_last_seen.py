@@ -49,6 +49,14 @@ class AsyncLastSeenPager[M](AsyncPager[M]):
             rows, nodes = await reader.select_batch(variant, self._load, place, size, wanted)
             if len(rows) == size:
                 return rows, nodes
+        # A second window may fail as well, so it must cost much less than the whole listing.
+        may_widen = matches >= 3 * last_seen.WORTH_A_SCAN
+        return await self._select_in_windows(place, size, wanted, states, may_widen=may_widen)
+
+    async def _select_in_windows(
+        self, place: KeysetPosition | None, size: int, wanted: int, states: int, *, may_widen: bool
+    ) -> tuple[Sequence[Row], Iterable[M]]:
+        reader = self._choose_reader(self._load)
         start_crowd: Crowd | None = None
         is_wide = False
         while window := await self._find_window(place, states, start_crowd, is_wide=is_wide):
@@ -61,13 +69,12 @@ class AsyncLastSeenPager[M](AsyncPager[M]):
                 return rows, nodes
             if isinstance(window.end, Crowd) and window.end == window.start:
                 start_crowd = window.end
-            # The filters reject the next nodes, as `status="connected"` does with those that have been silent longest.
-            # A second window may fail as well, so it must cost much less than the whole listing.
-            elif is_wide or matches < 3 * last_seen.WORTH_A_SCAN:
-                break
-            else:
+            elif may_widen and not is_wide:
+                # The filters reject the next nodes, as `status="connected"` does with those that were silent longest.
                 states *= 4
                 is_wide = True
+            else:
+                break
         return await super().select_batch(place, size, wanted)
 
     async def _find_window(
