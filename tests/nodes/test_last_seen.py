@@ -117,9 +117,12 @@ def always_windows(monkeypatch):
 
 
 @pytest.mark.usefixtures("always_windows")
-@pytest.mark.parametrize("seed", [5, *(pytest.param(seed, marks=pytest.mark.heavy) for seed in range(6, 12))])
+@pytest.mark.parametrize(
+    ("seed", "cases"),
+    [(5, FILTERS[:1]), *(pytest.param(seed, FILTERS, marks=pytest.mark.heavy) for seed in range(6, 12))],
+)
 @pytest.mark.parametrize("order_by", ORDERS)
-def test_last_seen_order_matches_a_plain_sort(mesh_storage_url, raw, seed, order_by):
+def test_last_seen_order_matches_a_plain_sort(mesh_storage_url, raw, seed, cases, order_by):
     nodes, states = build_fleet(seed)
     store_fleet(raw, nodes, states)
     ordered = sort_fleet(nodes, states, order_by)
@@ -128,7 +131,7 @@ def test_last_seen_order_matches_a_plain_sort(mesh_storage_url, raw, seed, order
     if options:
         ordered = [node for node in ordered if node["status"] != "STATUS_DOWN"]
     with opener("asyncio" if seed % 4 == 3 else "sync") as opens, opens(mesh_storage_url, **options) as storage:
-        for criteria, filters, matches in FILTERS:
+        for criteria, filters, matches in cases:
             expected = [node["id"] for node in ordered if matches(node)]
             arguments = {"order_by": order_by, **filters}
             assert ids(listed(storage.nodes.page, *criteria, limit=limit, **arguments)) == expected
@@ -185,7 +188,7 @@ def test_node_that_reports_between_a_sessions_statements_is_listed_once(mesh_sto
     assert raw.execute("SELECT count(DISTINCT updated_at) FROM mesh_node_state").fetchone() == (2,)
 
 
-SIZE = 20_000
+SIZE = 40_000
 LARGE_FLEET = f"""
     INSERT INTO nodes (node_id, node_name, ip_address, port, status)
     SELECT 'node_' || lpad(n::text, 26, '0'), 'gw-' || n, '::1', n % 2 + 1,
@@ -193,7 +196,7 @@ LARGE_FLEET = f"""
     FROM generate_series(1, {SIZE}) AS n;
     INSERT INTO mesh_node_state (node_id, state, updated_at)
     SELECT CASE WHEN n % 3 = 0 THEN 'gw-' || n ELSE 'node_' || lpad(n::text, 26, '0') END, '{{}}',
-        timestamptz '2024-01-01' + CASE WHEN n % 4 = 1 THEN 10000 ELSE n * 7919 % {SIZE} END * interval '1 s'
+        timestamptz '2024-01-01' + CASE WHEN n % 4 = 1 THEN {SIZE // 2} ELSE n * 7919 % {SIZE} END * interval '1 s'
     FROM generate_series(1, {SIZE}) AS n WHERE n % 11 <> 0;
     ALTER TABLE nodes ENABLE ROW LEVEL SECURITY;
     CREATE POLICY own ON nodes USING (port = 2);
@@ -253,5 +256,5 @@ def test_last_seen_page_of_a_selective_filter_reads_only_its_matches(large_fleet
         nodes_read, _ = count_reads(storage, lambda nodes: nodes.page(order_by=order_by, status="STATUS_RARE"))
         with listening("before_cursor_execute", lambda _, __, sql, *___: statements.append(sql), Engine):
             storage.nodes.page(order_by=order_by, status="STATUS_RARE")
-    assert nodes_read < 100
+    assert nodes_read < 4 * SIZE / 1000
     assert len([sql for sql in statements if "nodes" in sql]) == 1
