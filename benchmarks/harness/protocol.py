@@ -25,11 +25,13 @@ def find_connections() -> list[psycopg.BaseConnection[Any]]:
 def trace[T](work: Callable[[], T], connections: Sequence[psycopg.BaseConnection[Any]]) -> tuple[T, Traffic]:
     """Call `work`, and return its result with the traffic on these connections."""
     with tempfile.TemporaryFile() as file:
-        for connection in connections:
-            connection.pgconn.trace(os.dup(file.fileno()))
+        descriptors = [os.dup(file.fileno()) for _ in connections]
+        for connection, descriptor in zip(connections, descriptors, strict=True):
+            connection.pgconn.trace(descriptor)
         result = work()
-        for connection in connections:
+        for connection, descriptor in zip(connections, descriptors, strict=True):
             connection.pgconn.untrace()
+            os.close(descriptor)  # psycopg leaves it open, and all jobs together would exceed 1,024 files.
         file.seek(0)
         messages = file.read()
     return result, Traffic(messages.count(b"\tCommandComplete"), messages.count(b"\tReadyForQuery"))
