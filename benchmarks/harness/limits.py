@@ -1,6 +1,7 @@
 """The limits of `make bench`. Each is a figure in limits.json plus the margin for that kind of figure."""
 
 import json
+import math
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -110,8 +111,8 @@ class Limits:
 
     def _record(self, figures: Sequence[Figure], measure: Callable[[], Iterable[Row]]) -> None:
         values = {figure.name: figure.value for figure in figures}
-        # A limit never rises again, so one lucky measurement must not lower it.
-        if any(value < self._recorded.get(name, 0) for name, value in values.items()):
+        # A limit never rises again, so one lucky measurement must not set it.
+        if any(value < self._recorded.get(name, math.inf) for name, value in values.items()):
             for row in measure():
                 for figure in row.list_figures():
                     values[figure.name] = max(values[figure.name], figure.value)

@@ -252,8 +252,7 @@ class NodeListing[M](Listing[M]):
         self._leading = [NODES.columns[name] for name in narrowing if self._by_index]
         by_value = [_match_values(name, allowed, by_index=self._by_index) for name, allowed in values.items()]
         self.criteria += by_value
-        self.indexed_criteria = [*label_criteria, *by_value] if self._uses_label_index else by_value
-        """The filters that an index supports."""
+        self._indexed_criteria = [*label_criteria, *by_value] if self._uses_label_index else by_value
         terms = _ORDERS[self._named] if self._named else _resolve_last_seen(order_by)
         self._needs_states = any(isinstance(term, str) and term in _LAST_SEEN for term in list_terms(order_by))
         joined = self._join_last_seen(model.selected) if self._needs_states else selected
@@ -361,7 +360,15 @@ class LastSeenListing[M](NodeListing[M]):
 
     def only_for_few(self) -> Self | None:
         """Return a variant that is empty unless an index finds few nodes, or None if no filter has an index."""
-        return self._vary(_is_only_for_few=True) if self.indexed_criteria else None
+        return self._vary(_is_only_for_few=True) if self._indexed_criteria else None
+
+    def has_indexed_matches(self, *, beyond: int) -> sa.ColumnElement[bool]:
+        """Return the condition that more than `beyond` nodes pass the filters that have an index."""
+        criteria = [with_arrays(criterion) for criterion in self._indexed_criteria]
+        matches = sa.select(sa.true()).select_from(NODES.table).where(*criteria).correlate(None)
+        # A plan that expects to stop early would scan the table for a rare value. A CTE is planned for all of its rows.
+        planned = matches.cte(nesting=True).prefix_with("MATERIALIZED")
+        return planned.select().offset(sa.literal_column(str(beyond))).exists()
 
     def among_neighbors(self, place: KeysetPosition | None, limit: int) -> Self | None:
         """Return a variant for the next `limit` ids, or None unless the id alone breaks the ties of a cursor's time."""
@@ -388,14 +395,11 @@ class LastSeenListing[M](NodeListing[M]):
 
     def _purpose(self) -> object:
         segments = None if self._window is None else tuple(self._window.list_segments())
-        return super()._purpose(), segments, self._is_only_for_few and len(self.indexed_criteria)
+        return super()._purpose(), segments, self._is_only_for_few and len(self._indexed_criteria)
 
     def _split(self, keys: Sequence[SortKey], place: KeysetPosition | None, *, bound: bool) -> Iterator[Range]:
         if self._is_only_for_few:
-            indexed = [with_arrays(criterion) for criterion in self.indexed_criteria]
-            matches = sa.select(sa.true()).select_from(NODES.table).where(*indexed).correlate(None)
-            has_many = matches.offset(sa.literal_column(str(FEW_NODES))).exists()
-            yield _sort_at_once(~has_many, keys, place, bound=bound)
+            yield _sort_at_once(~self.has_indexed_matches(beyond=FEW_NODES), keys, place, bound=bound)
             return
         if self._window is None:
             yield from super()._split(keys, place, bound=bound)

@@ -35,7 +35,7 @@ def fake_counts(benchmark_page, monkeypatch):
         monkeypatch.setattr(command, "_measure", measure)
 
     monkeypatch.setattr(command.shutil, "which", lambda name: name if name == "valgrind" else None)
-    install(Cost(2, 1, 200))
+    install(*[Cost(2, 1, 200)] * 2)
     command.main(["--record"])
     assert "| get state | 2 | 1 | 0 | 0 | 1.00 | 1.05 | 0.63 | 2.00 | 2.1 |" in benchmark_page.read_text()
     return install

@@ -94,7 +94,7 @@ def test_sides_must_leave_the_same_rows(meter):
 
 @pytest.fixture
 def _recorded(fake_suite):
-    fake_suite({"get, edit JSON": [1], "get": [0.25], "start: import": [9]})
+    fake_suite({"get, edit JSON": [1, 1], "get": [0.25, 0.25], "start: import": [9, 9]})
     command.main(["--record"])
 
 

@@ -43,8 +43,8 @@ def test_missed_goal_fails_nothing(set_recorded):
 @pytest.mark.usefixtures("benchmark_page")
 def test_figure_without_a_limit_fails_until_it_is_recorded():
     assert settle([100]) == ["get has no limit; run this command with --record"]
-    assert settle([100], is_recording=True) == []
-    assert settle([100]) == []
+    assert settle([90, 100], is_recording=True) == []
+    assert settle([105]) == []
 
 
 @pytest.mark.parametrize(

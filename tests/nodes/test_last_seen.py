@@ -254,6 +254,9 @@ def test_last_seen_page_of_a_selective_filter_reads_only_its_matches(large_fleet
     statements = []
     with MeshStorage.open(large_fleet["owner"]) as storage:
         nodes_read, _ = count_reads(storage, lambda nodes: nodes.page(order_by=order_by, status="STATUS_RARE"))
+        for _ in range(10):  # The server may now reuse a plan that suits a common status.
+            storage.nodes.page(order_by=order_by, status="STATUS_UP", limit=1)
+        assert count_reads(storage, lambda nodes: not nodes.page(order_by=order_by, status="STATUS_NONE"))[0] < SIZE / 5
         with listening("before_cursor_execute", lambda _, __, sql, *___: statements.append(sql), Engine):
             storage.nodes.page(order_by=order_by, status="STATUS_RARE")
     assert nodes_read < 4 * SIZE / 1000

@@ -39,7 +39,7 @@ class AsyncLastSeenPager[M](AsyncPager[M]):
         # For a selective filter, such as a small mesh, the sample would take as long as the page itself.
         if variant := self._nodes.only_for_few():
             rows, nodes = await reader.select_batch(variant, self._load, place, size, wanted)
-            if rows or not await reader.exists(self._nodes.indexed_criteria):
+            if rows or not await reader.exists([self._nodes.has_indexed_matches(beyond=0)]):
                 return rows, nodes
         matches = await reader.count([*self._nodes.criteria, last_seen.match_sample(size)])
         if matches < last_seen.WORTH_A_SCAN:
