@@ -77,6 +77,8 @@ def _format_ratio(ours: float, theirs: float) -> list[str]:
 
 def _compare_with_psycopg(plan: Plan) -> Iterator[Comparison]:
     theirs = _run(replace(plan, service="baseline"))
+    if not theirs.holds:  # Its latency would hide any regression, or record a limit that no later run can meet.
+        sys.exit(f"the psycopg service did not hold {_describe(plan)}; use an idle machine")
     ours = _run(plan)
     yield Comparison(_name_median(plan), _get_median(ours), _get_median(theirs), Margin.LATENCY, _LATENCY_GOAL)
     if ours.event_cpu is None or theirs.event_cpu is None:

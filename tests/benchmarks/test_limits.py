@@ -61,7 +61,9 @@ def test_fleet_check_records_its_limits_and_then_detects_a_regression(benchmark_
 
     def run_fleet(plan, *_, **__):
         cpu = SimpleNamespace(client=500)
-        return SimpleNamespace(command_p50=medians[plan.service], event_cpu=cpu, describe=str)
+        return SimpleNamespace(
+            command_p50=medians[plan.service], event_cpu=cpu, holds=medians[plan.service] < 1, describe=str
+        )
 
     monkeypatch.setattr(fleet, "run_fleet", run_fleet)
     fleet_command.main(["--check", "latency", "--record"])
@@ -70,6 +72,9 @@ def test_fleet_check_records_its_limits_and_then_detects_a_regression(benchmark_
     medians["library"] *= 1.01 + Margin.LATENCY
     with pytest.raises(SystemExit, match="a limit is exceeded"):
         fleet_command.main(["--check", "latency"])
+    medians["baseline"] = 5
+    with pytest.raises(SystemExit, match="use an idle machine"):
+        fleet_command.main(["--check", "latency", "--record"])
 
 
 def read_table(header):
