@@ -365,10 +365,18 @@ class LastSeenListing[M](NodeListing[M]):
     def has_indexed_matches(self, *, beyond: int) -> sa.ColumnElement[bool]:
         """Return the condition that more than `beyond` nodes pass the filters that have an index."""
         criteria = [with_arrays(criterion) for criterion in self._indexed_criteria]
-        matches = sa.select(sa.true()).select_from(NODES.table).where(*criteria).correlate(None)
-        # A plan that expects to stop early would scan the table for a rare value. A CTE is planned for all of its rows.
-        planned = matches.cte(nesting=True).prefix_with("MATERIALIZED")
-        return planned.select().offset(sa.literal_column(str(beyond))).exists()
+        nodes: Any = sa.select(sa.true()).select_from(NODES.table).correlate(None)
+        # A plan that expects to stop early would scan the table for a rare value, as would a plan that was cached for a
+        # common one. Sorting by the only column selects its index, and a CTE is planned for all of its rows.
+        if len(criteria) == 1:
+            (criterion,) = criteria
+            if criterion.operator is operator.eq and isinstance(criterion.right, sa.BindParameter):
+                criterion = seek_expression(criterion.left, criterion.right)
+            matches = nodes.where(criterion).order_by(criterion.left)
+        else:
+            matches = nodes.where(*criteria).cte(nesting=True).prefix_with("MATERIALIZED").select()
+        has_more: sa.ColumnElement[bool] = matches.offset(sa.literal_column(str(beyond))).exists()
+        return has_more
 
     def among_neighbors(self, place: KeysetPosition | None, limit: int) -> Self | None:
         """Return a variant for the next `limit` ids, or None unless the id alone breaks the ties of a cursor's time."""

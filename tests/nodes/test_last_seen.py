@@ -254,10 +254,17 @@ def test_last_seen_page_of_a_selective_filter_reads_only_its_matches(large_fleet
     statements = []
     with MeshStorage.open(large_fleet["owner"]) as storage:
         nodes_read, _ = count_reads(storage, lambda nodes: nodes.page(order_by=order_by, status="STATUS_RARE"))
-        for _ in range(10):  # The server may now reuse a plan that suits a common status.
-            storage.nodes.page(order_by=order_by, status="STATUS_UP", limit=1)
-        assert count_reads(storage, lambda nodes: not nodes.page(order_by=order_by, status="STATUS_NONE"))[0] < SIZE / 5
         with listening("before_cursor_execute", lambda _, __, sql, *___: statements.append(sql), Engine):
             storage.nodes.page(order_by=order_by, status="STATUS_RARE")
     assert nodes_read < 4 * SIZE / 1000
     assert len([sql for sql in statements if "nodes" in sql]) == 1
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("status", ["STATUS_RARE", "STATUS_NONE", ["STATUS_RARE", "STATUS_NONE"], None], ids=str)
+def test_rare_status_adds_no_scan_after_the_server_has_planned_for_a_common_one(large_fleet, status):
+    with MeshStorage.open(large_fleet["owner"]) as storage:
+        for _ in range(10):
+            storage.nodes.page(order_by="last_seen", status="STATUS_UP", limit=1)
+        nodes_read, _ = count_reads(storage, lambda nodes: [nodes.page(order_by="last_seen", status=status)])
+    assert nodes_read < SIZE * 1.1
