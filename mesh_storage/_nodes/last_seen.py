@@ -32,6 +32,8 @@ def _count_pages(table: str) -> str:
 
 
 _STATE_PAGES = _count_pages("mesh_node_state")
+IS_SMALL_FLEET = sa.text(f"(SELECT {_count_pages('nodes')} < 32)")
+"""The condition that the whole table has fewer than about `FEW_NODES` rows. A subquery runs only once."""
 # The sample has every eighth node of about 32 pages. It is smaller if the fleet is small, or not much larger than the
 # requested page, so that such a fleet stays below `WORTH_A_SCAN`.
 _IS_SAMPLED = f"""

@@ -19,7 +19,7 @@ from mesh_storage._mapping.criteria_cache import Bound, Rows, list_terms, with_a
 from mesh_storage._mapping.model_info import ForUpdate, ModelInfo, model_of
 from mesh_storage._mapping.pagination import LIMIT, KeysetPosition, Listing, Range, SortKey, split_ranges
 from mesh_storage._nodes.filters import NodeFilters
-from mesh_storage._nodes.last_seen import FEW_NODES, REPORTED_AT, Neighbors, Window
+from mesh_storage._nodes.last_seen import FEW_NODES, IS_SMALL_FLEET, REPORTED_AT, Neighbors, Window
 from mesh_storage._nodes.selectors import Requirement, parse_selector
 from mesh_storage._postgres.query_plans import seek_expression
 from mesh_storage._postgres.statement import IDENTITIES, Plan
@@ -358,9 +358,13 @@ class LastSeenListing[M](NodeListing[M]):
         """Whether the sort key of a node without a state has the latest possible time, instead of NULL."""
         return self._named == "last_seen"
 
-    def only_for_few(self) -> Self | None:
-        """Return a variant that is empty unless an index finds few nodes, or None if no filter has an index."""
-        return self._vary(_is_only_for_few=True) if self._indexed_criteria else None
+    @property
+    def has_indexed_filters(self) -> bool:
+        return bool(self._indexed_criteria)
+
+    def only_for_few(self) -> Self:
+        """Return a variant that is empty unless the fleet is small, or the indexes of the filters find few nodes."""
+        return self._vary(_is_only_for_few=True)
 
     def has_indexed_matches(self, *, beyond: int) -> sa.ColumnElement[bool]:
         """Return the condition that more than `beyond` nodes pass the filters that have an index."""
@@ -370,7 +374,8 @@ class LastSeenListing[M](NodeListing[M]):
         # common one. Sorting by the only column selects its index, and a CTE is planned for all of its rows.
         if len(criteria) == 1:
             (criterion,) = criteria
-            if criterion.operator is operator.eq and isinstance(criterion.right, sa.BindParameter):
+            is_parameter = criterion.right.__class__ is sa.BindParameter
+            if criterion.operator is operator.eq and is_parameter:
                 criterion = seek_expression(criterion.left, criterion.right)
             matches = nodes.where(criterion).order_by(criterion.left)
         else:
@@ -403,11 +408,12 @@ class LastSeenListing[M](NodeListing[M]):
 
     def _purpose(self) -> object:
         segments = None if self._window is None else tuple(self._window.list_segments())
-        return super()._purpose(), segments, self._is_only_for_few and len(self._indexed_criteria)
+        return super()._purpose(), segments, self._is_only_for_few, len(self._indexed_criteria)
 
     def _split(self, keys: Sequence[SortKey], place: KeysetPosition | None, *, bound: bool) -> Iterator[Range]:
         if self._is_only_for_few:
-            yield _sort_at_once(~self.has_indexed_matches(beyond=FEW_NODES), keys, place, bound=bound)
+            are_few = ~self.has_indexed_matches(beyond=FEW_NODES) if self._indexed_criteria else IS_SMALL_FLEET
+            yield _sort_at_once(are_few, keys, place, bound=bound)
             return
         if self._window is None:
             yield from super()._split(keys, place, bound=bound)

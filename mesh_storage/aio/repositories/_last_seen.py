@@ -36,11 +36,12 @@ class AsyncLastSeenPager[M](AsyncPager[M]):
         self, place: KeysetPosition | None, size: int, wanted: int
     ) -> tuple[Sequence[Row], Iterable[M]]:
         reader = self._choose_reader(self._load)
-        # For a selective filter, such as a small mesh, the sample would take as long as the page itself.
-        if variant := self._nodes.only_for_few():
-            rows, nodes = await reader.select_batch(variant, self._load, place, size, wanted)
-            if rows or not await reader.exists([self._nodes.has_indexed_matches(beyond=0)]):
-                return rows, nodes
+        # For a small fleet or a selective filter, the sample would take as long as the page itself.
+        rows, nodes = await reader.select_batch(self._nodes.only_for_few(), self._load, place, size, wanted)
+        if rows:
+            return rows, nodes
+        if self._nodes.has_indexed_filters and not await reader.exists([self._nodes.has_indexed_matches(beyond=0)]):
+            return (), ()
         matches = await reader.count([*self._nodes.criteria, last_seen.match_sample(size)])
         if matches < last_seen.WORTH_A_SCAN:
             return await super().select_batch(place, size, wanted)
