@@ -21,14 +21,9 @@ class Batch:
         self.row_count = 0
         """The number of rows that those executions have written or selected."""
 
-    def add_result(self, rows: list[Row], row_count: int) -> None:
-        self.results.append(rows)
+    def add_results(self, results: list[list[Row]], row_count: int) -> None:
+        self.results += results
         self.row_count += row_count
-
-    def add_results(self, other: Batch) -> None:
-        """Take the results of the batch that was sent instead, because a listener may have changed it."""
-        self.results += other.results
-        self.row_count += other.row_count
 
     @property
     def is_complete(self) -> bool:

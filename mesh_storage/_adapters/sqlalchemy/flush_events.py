@@ -53,7 +53,7 @@ def save_with_events(
     write: Callable[[list[_State], list[_State]], bool],
 ) -> None:
     """Repeat `_save_obj` for one table. If `write` declines the new and the edited objects, SQLAlchemy writes them."""
-    base = mapper.base_mapper
+    base: Any = mapper.base_mapper
     inserts: list[Any] = []
     updates: list[Any] = []
     for state, values, _, connection, is_stored, _, version in _steps._organize_states_for_save(base, states, context):
@@ -62,7 +62,8 @@ def save_with_events(
         else:
             inserts.append((state, values, mapper, connection))
     if not write([row[0] for row in inserts], [row[0] for row in updates]):
-        ((table, owner),) = [pair for pair in base._sorted_tables.items() if pair[0] is mapper.persist_selectable]
+        table = mapper.persist_selectable
+        owner = base._sorted_tables[table]
         updated = _steps._collect_update_commands(context, table, updates)
         _steps._emit_update_statements(base, context, owner, table, updated)
         _steps._emit_insert_statements(base, context, owner, table, _steps._collect_insert_commands(table, inserts))
@@ -74,10 +75,11 @@ def delete_with_events(
     context: UOWTransaction, mapper: Mapper[Any], states: list[_State], write: Callable[[list[_State]], bool]
 ) -> None:
     """Repeat `_delete_obj` for one table. If `write` declines the objects, SQLAlchemy deletes them."""
-    base = mapper.base_mapper
+    base: Any = mapper.base_mapper
     rows = [*_steps._organize_states_for_delete(base, states, context)]
     if not write([row[0] for row in rows]):
-        ((table, owner),) = [pair for pair in base._sorted_tables.items() if pair[0] is mapper.persist_selectable]
+        table = mapper.persist_selectable
+        owner = base._sorted_tables[table]
         deleted = _steps._collect_delete_commands(base, context, table, rows)
         _steps._emit_delete_statements(base, context, owner, table, deleted)
     for state, _, _, connection, _ in rows:

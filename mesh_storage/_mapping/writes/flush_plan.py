@@ -93,7 +93,7 @@ class FlushPlan:
         """Write the rows, and emit the events up to `after_flush`. `context` is the one that `before_flush` has had."""
         if not self._has_listeners:
             stages = self._bind_stages()
-            while execute(lambda: next(stages, [])):
+            while execute(lambda: next(stages, ())):
                 pass
             return
         self._context = context = context or UOWTransaction(self._session)

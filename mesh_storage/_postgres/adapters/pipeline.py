@@ -1,6 +1,7 @@
 """Encode the batches of one round trip, and pair the results of libpq's pipeline with them."""
 
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -98,13 +99,17 @@ class EncodedPart:
         self.last_result: PGresult | None = None
         """The result that the cursor of a statement listener describes."""
 
-    def load(self, result: PGresult) -> None:
-        """Give the batch the result of the next execution."""
-        rows = self.prepared.load(result, keep=True) if result.status == _ROWS else []
-        row_count = len(rows) or result.command_tuples or 0
-        self.batch.add_result(rows, row_count)
+    def load(self, results: list[PGresult]) -> None:
+        """Give the batch the results of its next executions."""
+        if results[0].status == _ROWS:
+            loaded = [self.prepared.load(result, keep=True) for result in results]
+            row_count = sum([len(rows) for rows in loaded])
+        else:
+            loaded = [[] for _ in results]
+            row_count = sum([result.command_tuples or 0 for result in results])
+        self.batch.add_results(loaded, row_count)
         self.row_count += row_count
-        self.last_result = result
+        self.last_result = results[-1]
 
     def choose_commands(self) -> tuple[Commands, Commands]:
         """Return the commands that apply and restore the planner settings, unless the server has cached the plans."""
@@ -118,8 +123,10 @@ class Pipeline:
     """The requests that a connection has queued. The server answers each with one result, until one of them fails."""
 
     def __init__(self, pgconn: PGconn) -> None:
-        self._requests: list[EncodedPart | None] = []
-        """The part that each request executes. It is None for a command and for the preparation of a statement."""
+        self._count = 0
+        """The number of requests, including commands and the preparations of statements."""
+        self._runs = deque[tuple[EncodedPart, int, int]]()
+        """The executions whose results have yet to be loaded, as their part and the range of their requests."""
         self._named: list[tuple[Prepared, _Types, bytes]] = []
         """The statements that are being prepared under a name."""
         self._results: list[PGresult] = []
@@ -128,21 +135,21 @@ class Pipeline:
         self._is_read = False
         self._ends: dict[EncodedPart, int] = {}
         """The number of requests up to the last one of each part."""
-        self._loaded = 0
 
     def expect_commands(self, count: int) -> None:
-        self._requests += [None] * count
+        self._count += count
 
     def expect_preparation(self, prepared: Prepared, types: _Types, name: bytes) -> None:
         """Record the request, and let the later executions of this pipeline use the name."""
         if name:
             prepared.names[types] = name
             self._named.append((prepared, types, name))
-        self._requests.append(None)
+        self._count += 1
 
     def expect_executions(self, part: EncodedPart, count: int) -> None:
-        self._requests += [part] * count
-        self._ends[part] = len(self._requests)
+        self._runs.append((part, self._count, self._count + count))
+        self._count += count
+        self._ends[part] = self._count
 
     def read_results(self, last: EncodedPart | None, is_cancelled: Callable[[], bool]) -> PQGen[None]:
         """Read the results, but leave the wait for those after `last` to the next call, unless the pipeline fails."""
@@ -173,13 +180,13 @@ class Pipeline:
 
     def load_results(self, last: EncodedPart | None) -> tuple[PGresult, EncodedPart | None] | None:
         """Give the batches their rows, up to those of `last`. If a request has failed, return its result and part."""
-        start = self._loaded
-        self._loaded = len(self._results) if last is None else self._ends[last]
-        # Without BEGIN, the commit follows the last request, and its error is a further result.
-        requests = [*self._requests[start : self._loaded], None]
-        for part, result in zip(requests, self._results[start : self._loaded], strict=False):
-            if result.status not in (_ROWS, _DONE):
-                return result, part
-            if part is not None:
-                part.load(result)
-        return None
+        # Only the last result can be an error. Without BEGIN, that may be the one of the commit, after all requests.
+        succeeded = len(self._results) - (not self._has_no_error())
+        wanted = math.inf if last is None else self._ends[last]
+        while self._runs and self._runs[0][1] < min(wanted, succeeded + 1):
+            part, start, end = self._runs.popleft()
+            if start < succeeded:
+                part.load(self._results[start : min(end, succeeded)])
+            if succeeded < end:
+                return self._results[-1], part
+        return (self._results[-1], None) if succeeded < min(wanted, len(self._results)) else None

@@ -124,6 +124,7 @@ def pipeline_result(pgconn: PGconn, received: list[PGresult]) -> PQGen[tuple[PGr
     decisive = result = yield from generators.fetch(pgconn)
     assert decisive is not None, "a pipeline has at least one step"
     received.append(decisive)
+    has_failed = decisive.status == _ERROR
     skipped = 0
     while True:
         previous = result
@@ -136,18 +137,20 @@ def pipeline_result(pgconn: PGconn, received: list[PGresult]) -> PQGen[tuple[PGr
             if result is None and previous is None:
                 raise psycopg.OperationalError("the connection was lost before the pipeline ended")  # noqa: TRY301
         except psycopg.OperationalError:
-            if decisive.status == _ERROR:  # The server's error explains why the connection was lost.
+            if has_failed:  # The server's error explains why the connection was lost.
                 return decisive, math.inf
             raise
         if result is None:  # libpq returns None after the result of each step.
             continue
-        if result.status == _END:
+        status = result.status
+        if status == _END:
             return decisive, skipped
-        if decisive.status == _ERROR:
+        if has_failed:
             skipped += 1
         else:
             received.append(result)
             decisive = result
+            has_failed = status == _ERROR
 
 
 def skipping_next_sync(pgconn: PGconn, first: PQGen[tuple[PGresult, float]]) -> PQGen[tuple[PGresult, float]]:

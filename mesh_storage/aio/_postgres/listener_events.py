@@ -116,7 +116,7 @@ class AsyncListenerEvents:
             try:
                 result = call_back(send(changed))
             finally:
-                batch.add_results(changed)
+                batch.add_results(changed.results, changed.row_count)
             return Executed([row for rows in changed.results for row in rows], result, changed.row_count)
 
         self.execute(begin, listeners, batch.statement, _name_values(batch.statement, pending), send_changed)
@@ -130,9 +130,11 @@ class AsyncListenerEvents:
         """Let tracers watch `receive` wait for the executions of one statement, which a pipeline may have sent."""
         statement = parts[0].batch.statement
         parameter_sets = [values for part in parts for values in part.batch.parameter_sets[part.span]]
-        self.execute(
-            b"", listeners, statement, _name_values(statement, parameter_sets), lambda *_: call_back(receive(parts))
-        )
+
+        def send(_statement: Statement, _parameters: object) -> Executed:
+            return call_back(receive(parts))
+
+        self.execute(b"", listeners, statement, _name_values(statement, parameter_sets), send)
 
     def forget_session_state(self) -> None:
         """Record that the server session is being reset.
