@@ -9,6 +9,7 @@ Without listeners, the writes of all models travel together. Otherwise, each mod
 from collections.abc import Callable, Collection, Iterator
 from functools import lru_cache
 from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -250,6 +251,8 @@ class FlushPlan:
         # SQLAlchemy sorts single objects, and not models, if related objects are deleted or form a tree.
         if order is None or (self._deleted and order.are_related):
             raise _NotPlainError
+        if self._has_listeners and not order.is_certain:
+            raise _NotPlainError
         if order.recursive:
             for state in states:
                 if not order.recursive.isdisjoint((*state.dict, *originals_of(state))):
@@ -275,6 +278,8 @@ class _Order(NamedTuple):
     are_related: bool
     recursive: frozenset[str]
     """The names of the relationships from a model to itself."""
+    is_certain: bool
+    """False if SQLAlchemy may order unrelated models differently, depending on which relationships are loaded."""
 
 
 @lru_cache(256)
@@ -305,7 +310,15 @@ def _find_order(models: Collection[PlainModel]) -> _Order | None:
     while level := sorter.get_ready():
         ordered += sorted(level, key=get_flush_order)
         sorter.done(*level)
-    return _Order([by_base[base].model.mapper for base in ordered], are_related, frozenset(recursive))
+    # Any other relationship postpones its model by a step if an object has loaded it.
+    are_links_known = all(
+        link.secondary is None and link.mapper.base_mapper in by_base.keys() - {base}
+        for base, plain in by_base.items()
+        for link in plain.links.values()
+    )
+    is_chain = all(earlier in parents[later] for earlier, later in pairwise(ordered))
+    mappers = [by_base[base].model.mapper for base in ordered]
+    return _Order(mappers, are_related, frozenset(recursive), is_certain=are_links_known or is_chain)
 
 
 def _has_undeclared_parent(child: Mapper[Any], parents: dict[Mapper[Any], set[Mapper[Any]]]) -> bool:
