@@ -256,6 +256,18 @@ def test_direct_put_that_loses_a_race_updates_the_row_and_undoes_the_sql_of_its_
     assert storage.repository(Folder).get(1).name == "ours"
 
 
+def test_direct_put_that_loses_a_race_still_writes_its_stored_objects(storage, engine):
+    def race(*_):
+        with engine.begin() as other:
+            other.exec_driver_sql("INSERT INTO files (id, kind) VALUES (2, 'file')")
+
+    stored = storage.repository(File).add(File(id=1, name="ours"))
+    storage.repository(File).patch(1, {"name": "theirs"})
+    with listening("before_insert", race, File):
+        storage.repository(File).put_many([stored, File(id=2, name="new")])
+    assert [file.name for file in storage.repository(File).list()] == ["ours", "new"]
+
+
 def test_direct_put_of_a_taken_unique_value_raises_and_leaves_the_object_new(storage):
     storage.repository(Folder).add(Folder(name="a"))
     folder = Folder(id=5, name="a")

@@ -81,9 +81,8 @@ class ListenedRows:
             expired = [*write.expired, *write.returned_early] if is_watched else write.list_expired(self._catalog)
         defaulted = write.list_defaulted()
         refreshed = [name for name in (*write.list_returned(), *defaulted) if name not in expired]
-        emit_refresh = events_of(
-            mapper.class_manager
-        ).refresh_flush  # This wraps the generated values of `Mutable` types.
+        # This event wraps the generated values of `Mutable` types.
+        emit_refresh = events_of(mapper.class_manager).refresh_flush
         for state in states:
             for name in defaulted:  # In the history, a default replaces the value that was read, and is no change.
                 originals_of(state).pop(name, None)

@@ -27,6 +27,7 @@ from mesh_storage._mapping.session.matching import (
 )
 from mesh_storage._mapping.session.refreshing import list_unchanged_columns, load_columns
 from mesh_storage._mapping.write_values import Names, find_differences, preparer_of, record_omitted
+from mesh_storage._mapping.writes.new_objects import are_constructed
 from mesh_storage.aio._mapping.statements import AsyncSessionCalls, fail_partial_call, naming_field
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._session.savepoint import savepoint
@@ -95,6 +96,9 @@ class AsyncFlushWriter[M]:
 
     async def put(self, entities: list[M], by: Names, *, nulls_count: bool) -> list[M]:
         """Insert or update objects by a unique key, and return the session's objects for their rows."""
+        # After a rollback, a stored object would join the session and expire, and so lose the values to write.
+        states = [instance_state(entity) for entity in entities]
+        self._can_restart = self._can_restart and are_constructed(self._model, states, [state.dict for state in states])
         try:
             async with self._copying(entities) as copies:
                 return await self._put_objects(copies, by, nulls_count=nulls_count)
