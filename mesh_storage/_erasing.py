@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from mesh_storage._changes.tables import escape_colons
 from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage._postgres.tenant_policies import POLICIES_CTE
 
 BATCH_SIZE = 1000
 SCAN_SIZE = 1000 * BATCH_SIZE
@@ -30,18 +31,18 @@ SELECT_TENANT = Statement("SELECT set_config('app.tenant', :tenant, true)")
 SETTINGS = Statement("SELECT current_setting('app.tenant'), CAST(current_setting('track_counts') AS boolean)")
 # Another deployment of the library in the same database has tenants of its own.
 TABLES = Statement(
-    """
+    f"""
+    WITH {POLICIES_CTE}
     SELECT CAST(CAST(c.oid AS regclass) AS text),
         CASE WHEN pg_table_is_visible(c.oid) THEN CAST(relname AS text) ELSE concat(nspname, '.', relname) END,
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'tenant')
     FROM pg_class AS c JOIN pg_namespace ON pg_namespace.oid = relnamespace
-    WHERE NOT relispartition AND relpersistence <> 't' AND EXISTS (
-        SELECT FROM pg_policy WHERE polrelid = c.oid AND strpos(pg_get_expr(polqual, polrelid), '''app.tenant''') > 0
-    ) AND relnamespace NOT IN (
+    WHERE NOT relispartition AND relpersistence <> 't' AND c.oid IN (SELECT polrelid FROM policies WHERE is_of_tenant)
+    AND relnamespace NOT IN (
         SELECT relnamespace FROM pg_class WHERE relname = 'mesh_consensus_log' AND NOT pg_table_is_visible(oid)
     )
     ORDER BY 2
-    """
+    """  # noqa: S608 - constant SQL
 )
 KEYS = Statement(
     """

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Generator, Iterable
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
@@ -23,20 +23,27 @@ class Tenancy:
 
     def __init__(self, variable: ContextVar[Any]) -> None:
         self.variable = variable
-        self.policies = Policies([], [], [], admits_service=False, has_citus=False)
+        self.policies = Policies([], [], [], [], admits_service=False, has_citus=False)
         self.refusals: list[str] = []
         """The problems for which the latest new connection was refused."""
         self._has_passed = False
         self._outdated_at = -math.inf
         self._cleanup_at = -math.inf
 
+    def get_value(self) -> object:
+        try:
+            return self.variable.get()  # An argument would hide the variable's own default.
+        except LookupError:
+            return None
+
     def read(self) -> Tenant:
         """Return the caller's tenant, which may be `NO_TENANT`."""
-        try:
-            value = self.variable.get()  # An argument would hide the variable's own default.
-        except LookupError:
-            value = None
-        return build_tenant(to_tenant_name(value))
+        return build_tenant(to_tenant_name(self.get_value()))
+
+    def restore(self, value: object) -> None:
+        """Go back to an earlier result of `get_value`, if the application has selected another tenant since."""
+        if self.get_value() is not value:
+            self.variable.set(value)
 
     def read_owner(self) -> Tenant:
         """Return the owner of the caller's leases and tasks."""
@@ -118,6 +125,12 @@ class TenantBinding:
 
     def mark_used(self) -> None:
         self._is_used = True
+
+    def use(self) -> AbstractContextManager[object]:
+        """Check the caller's tenant, and select this one for the direct calls of a block."""
+        self.check()
+        self.mark_used()
+        return nullcontext() if self._tenancy.read() == self.tenant else self._tenancy.select(self.tenant.name)
 
     def suspend(self) -> None:
         """Ignore the variable from now on, because the application's code has ended."""

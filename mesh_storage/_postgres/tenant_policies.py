@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from mesh_storage._postgres.statement import Statement
 
-_POLICIES = """
+POLICIES_CTE = """
     policies AS (
         SELECT polrelid, polname, polpermissive, polcmd, condition,
             EXISTS (SELECT FROM unnest(polroles) AS role WHERE role = 0 OR pg_has_role(role, 'USAGE')) AS applies,
@@ -18,18 +18,28 @@ _POLICIES = """
         FROM pg_policy, pg_get_expr(polqual, polrelid) AS condition
     )
 """
+"""The common table expression that decides which policies isolate tenants."""
 # Permissive policies add up, so one that admits every row defeats all others except the restrictive ones.
 _IS_DEFEATED = """
-    EXISTS (
-        SELECT FROM policies WHERE polrelid = t.oid AND applies AND polpermissive
-        AND polcmd = '*' AND condition = 'true'
-    )
+    EXISTS (SELECT FROM policies WHERE polrelid = t.oid AND applies AND polpermissive AND condition = 'true')
     AND NOT EXISTS (SELECT FROM policies WHERE polrelid = t.oid AND applies AND NOT polpermissive AND is_of_tenant)
+"""
+# The runtime tables get the trigger that checks foreign keys only if they have one. For a write through a partitioned
+# table, that trigger sees only the keys of that table.
+_HAS_UNCHECKED_KEY = """
+    EXISTS (SELECT FROM policies WHERE polrelid = t.oid AND polname = 'mesh_tenant') AND EXISTS (
+        SELECT FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attname = 'tenant'
+        WHERE conrelid = t.oid AND contype = 'f' AND conparentid = 0 AND attnum <> ALL (conkey)
+        AND confrelid IN (SELECT polrelid FROM policies WHERE polname = 'mesh_tenant') AND (
+            pg_partition_root(conrelid) <> conrelid
+            OR NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = conrelid AND tgname = 'mesh_tenant_insert')
+        )
+    )
 """
 POLICIES = Statement(
     f"""
-    WITH {_POLICIES}, tables AS (
-        SELECT t.oid, relname, relnamespace, relispartition, CAST(CAST(t.oid AS regclass) AS text) AS name,
+    WITH {POLICIES_CTE}, tables AS (
+        SELECT t.oid, relname, relnamespace, CAST(CAST(t.oid AS regclass) AS text) AS name,
             t.oid IN (SELECT polrelid FROM policies WHERE is_of_tenant) AS has_policy
         FROM pg_class AS t
         WHERE t.oid IN (
@@ -50,7 +60,8 @@ POLICIES = Statement(
             SELECT name FROM tables AS t WHERE has_policy AND (NOT row_security_active(t.oid) OR {_IS_DEFEATED})
             ORDER BY 1
         ),
-        ARRAY(SELECT name FROM tables WHERE NOT has_policy AND NOT relispartition ORDER BY 1),
+        ARRAY(SELECT name FROM tables WHERE NOT has_policy ORDER BY 1),
+        ARRAY(SELECT name FROM tables AS t WHERE {_HAS_UNCHECKED_KEY} ORDER BY 1),
         EXISTS (
             SELECT FROM pg_attribute WHERE attrelid = to_regclass('mesh_state') AND attname = 'tenant'
             AND atttypid IN (CAST('text' AS regtype), CAST('varchar' AS regtype))
@@ -63,7 +74,7 @@ POLICIES = Statement(
 # A view reads its tables as its owner, unless it has `security_invoker`. A materialized view has no policies at all.
 LEAKING_VIEWS = Statement(
     f"""
-    WITH RECURSIVE {_POLICIES}, reads AS (
+    WITH RECURSIVE {POLICIES_CTE}, reads AS (
         SELECT DISTINCT ev_class AS view, refobjid AS source FROM pg_rewrite
         JOIN pg_depend ON (classid, objid, refclassid) = ('pg_rewrite'::regclass, pg_rewrite.oid, 'pg_class'::regclass)
         WHERE ev_class >= 16384 AND ev_class <> refobjid
@@ -86,11 +97,11 @@ LEAKING_VIEWS = Statement(
 )
 """Selects the views through which this role can read the rows of all tenants."""
 
-# A condition with an alternative may deliberately show all rows while no tenant is set.
+# A condition with an alternative or a negation may deliberately show rows while its setting is empty.
 LACKING_TENANT = Statement(
     rf"""
-    WITH {_POLICIES}, applied AS (
-        SELECT polrelid, polpermissive, (polname = 'mesh_tenant' OR condition !~ '\m(OR|CASE|COALESCE)\M') AND (
+    WITH {POLICIES_CTE}, applied AS (
+        SELECT polrelid, polpermissive, (polname = 'mesh_tenant' OR condition !~ '\m(OR|CASE|COALESCE|IS|NOT)\M|<>') AND (
             SELECT bool_and(coalesce(current_setting(setting[1], true), '') = '')
             FROM regexp_matches(condition, 'current_setting\(''([^'']+)''', 'g') AS setting
         ) IS TRUE AS hides_all
@@ -114,6 +125,8 @@ class Policies(NamedTuple):
     """Those whose policy does not restrict this role."""
     unprotected: list[str]
     """The tables that have a column for the tenant, but no policy."""
+    unchecked: list[str]
+    """The tables with a foreign key that could refer to another tenant's row."""
     admits_service: bool
     """Whether the shared state can store the name of the reserved tenant."""
     has_citus: bool
@@ -131,6 +144,11 @@ class Policies(NamedTuple):
             problems.append(
                 f"all tenants can see the rows of {', '.join(self.unprotected)}, where a column defaults to app.tenant "
                 "but no policy uses it; call schema.isolate_table in a revision"
+            )
+        if self.unchecked:
+            problems.append(
+                f"a foreign key of {', '.join(self.unchecked)} could refer to another tenant's row; call "
+                "schema.isolate_tenants again, or declare the key of a partition on its partitioned table"
             )
         if not self.isolated:
             problems.append(

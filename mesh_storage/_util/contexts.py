@@ -1,31 +1,43 @@
 """Run a coroutine with its own context variables, as `Context.run` does for a function."""
 
-import types
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
-from typing import Any, cast
+from typing import Any
 
 
-@types.coroutine
 def await_in_context[*Ts, T](
     context: Context, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts
-) -> Generator[Any, Any, T]:
+) -> Awaitable[T]:
     """Await `work` with a copy of other context variables, such as those that select a tenant.
 
     It stays in the caller's task, which may own a unit of work. asyncio can only give a new task another context.
     """
-    run = context.copy().run
-    coroutine = work(*args)
-    resume: Callable[[Any], Any] = coroutine.send
-    value = None
-    while True:
-        try:
-            awaited = run(resume, value)
-        except StopIteration as stop:
-            return cast("T", stop.value)
-        finally:
-            value = None  # An exception would form a reference cycle with this frame.
-        try:
-            resume, value = coroutine.send, (yield awaited)
-        except BaseException as error:  # noqa: BLE001 - passed on to the coroutine
-            resume, value = coroutine.throw, error
+    return _Steps(context.copy(), work(*args))
+
+
+class _Steps:
+    """Takes each step of a coroutine in a context."""
+
+    __slots__ = ("_context", "cr_await")
+
+    cr_frame = None
+
+    def __init__(self, context: Context, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self._context = context
+        self.cr_await = coroutine
+        """Under this name, `asyncio.print_call_graph` finds the coroutine."""
+
+    def __await__(self) -> Any:
+        return self
+
+    def __next__(self) -> Any:
+        return self._context.run(self.cr_await.send, None)
+
+    def send(self, value: object) -> Any:
+        return self._context.run(self.cr_await.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._context.run(self.cr_await.throw, *error)
+
+    def close(self) -> None:
+        self._context.run(self.cr_await.close)

@@ -129,8 +129,8 @@ class AsyncErasure:
             deleted = {partition: count for (_, partition), count in zip(batch, counts, strict=True)}
             if key := find_cascade(group, deleted, before, after):
                 raise MissingReferenceError(
-                    f"another tenant's row in {key.child} refers to a row of {key.parent} that would be deleted; "
-                    "remove that reference, and call erase_tenant again"
+                    f"another tenant's row in {key.child} refers to a row of {key.parent} that would be deleted, or a "
+                    f"trigger writes to {key.child}; remove that reference or trigger, and call erase_tenant again"
                 )
         for (table, _), count in zip(batch, counts, strict=True):
             self._counts[table] += count

@@ -204,7 +204,11 @@ _ADD_POLICY = f"""
             EXECUTE concat('ALTER TABLE ', relation, $$ ALTER tenant SET DEFAULT {CURRENT_TENANT}$$, conversion);
         END IF;
         -- Ours is restrictive, because permissive policies add up. Without a permissive one, no row would be visible.
-        IF NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = relation AND polpermissive) THEN
+        -- Until row-level security is enabled, the existing policies hide nothing, so they must not begin to.
+        IF NOT EXISTS (
+            SELECT FROM pg_policy JOIN pg_class ON pg_class.oid = polrelid
+            WHERE polrelid = relation AND polpermissive AND (relrowsecurity OR polname = 'mesh_all')
+        ) THEN
             EXECUTE concat('CREATE POLICY mesh_all ON ', relation, ' USING (true)');
         END IF;
         IF EXISTS (SELECT FROM pg_policy WHERE polrelid = relation AND polname = '{POLICY}') THEN

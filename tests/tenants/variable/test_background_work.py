@@ -180,6 +180,36 @@ def test_maintenance_needs_no_tenant_if_a_policy_admits_the_role(service_url, ra
         assert not storage.maintain()
 
 
+def test_maintenance_accepts_a_policy_that_an_empty_setting_satisfies(mesh_storage_url, service, raw):
+    raw.execute("""
+        ALTER TABLE mesh_state ENABLE ROW LEVEL SECURITY;
+        CREATE POLICY thawed ON mesh_state USING (current_setting('app.frozen', true) IS DISTINCT FROM 'on')
+    """)
+    with MeshStorage.open(service.url(mesh_storage_url)) as storage:
+        assert not storage.maintain()
+
+
+def test_call_graph_of_a_consumer_shows_its_handler(mesh_storage_url, stop):
+    graphs = []
+
+    async def main():
+        async def handle_slowly(*_):
+            task = asyncio.current_task()
+
+            async def inspect():
+                graphs.append(asyncio.format_call_graph(task))
+
+            stop.set()
+            await asyncio.create_task(inspect())
+
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            await storage.messages.send(message(1))
+            await storage.consume("b", handle_slowly, stop=stop)
+
+    asyncio.run(main())
+    assert "handle_slowly" in graphs[0]
+
+
 @pytest.mark.parametrize("isolation", [follow_recipe])
 @pytest.mark.parametrize("uses_listener", [False, True], ids=["variable", "listener"])
 @pytest.mark.parametrize("concurrency", [1, 2])

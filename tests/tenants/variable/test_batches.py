@@ -107,6 +107,17 @@ def test_locked_row_of_one_tenant_delays_no_other(open_storage, service_url, raw
     assert (type(red), [entry.key for entry in others]) == (StorageTimeoutError, ["blue", "green"])
 
 
+@pytest.mark.timing
+def test_statement_timeout_of_one_tenant_fails_no_other(open_storage, service_url, raw):
+    raw.execute("""
+        CREATE FUNCTION is_slow(key text) RETURNS boolean RETURN key = 'red' AND pg_sleep(60)::text = '';
+        ALTER TABLE mesh_state ADD CHECK (NOT is_slow(key))
+    """)
+    with open_storage(service_url, pool_size=3, statement_timeout=1) as storage:
+        red, *others = outcomes(storage, [calling(tenant, storage.state.put, tenant, b"") for tenant in TENANTS])
+    assert (type(red), [entry.key for entry in others]) == (StorageTimeoutError, ["blue", "green"])
+
+
 @pytest.mark.parametrize("is_known", [True, False], ids=["older than the connection", "newer"])
 def test_deferred_trigger_runs_as_its_rows_tenant(open_storage, service_url, raw, is_known):
     def create_trigger():

@@ -12,6 +12,8 @@ from tests.support.processes import eventually
 from tests.tenants.variable.conftest import (
     RECIPE,
     TENANT,
+    Site,
+    Token,
     as_tenant,
     follow_recipe,
     migrating,
@@ -22,6 +24,10 @@ from tests.tenants.variable.conftest import (
 MISTAKES = {
     "owner": (f"ALTER TABLE sites OWNER TO {roles.NAME}", "sees all tenants in sites"),
     "disabled": ("ALTER TABLE nodes DISABLE ROW LEVEL SECURITY", "sees all tenants in nodes"),
+    "unchecked key": (
+        "ALTER TABLE mesh_node_state ADD FOREIGN KEY (node_id) REFERENCES nodes",
+        "key of mesh_node_state",
+    ),
     "no policy": (f"ALTER TABLE tokens ADD organization text DEFAULT {RECIPE}", "rows of tokens.*isolate_table"),
 }
 
@@ -62,8 +68,9 @@ def test_role_of_a_connect_listener_counts(mesh_storage_url):
 
 
 @pytest.mark.parametrize("isolation", [follow_recipe])
-def test_policy_that_another_one_defeats_is_refused(service_url, raw):
-    raw.execute("CREATE POLICY everything ON nodes USING (true)")
+@pytest.mark.parametrize("command", ["ALL", "SELECT", "DELETE"])
+def test_policy_that_another_one_defeats_is_refused(service_url, raw, command):
+    raw.execute(f"CREATE POLICY everything ON nodes FOR {command} USING (true)")
     with pytest.raises(ConfigurationError, match="sees all tenants in nodes"):
         MeshStorage.open(service_url, tenant=TENANT)
 
@@ -76,6 +83,34 @@ def test_policy_may_read_the_setting_in_a_function(service_url, raw):
     """)
     with MeshStorage.open(service_url, tenant=TENANT) as storage:
         assert storage.health()
+        as_tenant("red", storage.repository(Site).add, Site(name="a"))
+        assert as_tenant("blue", storage.erase_tenant, "red")["sites"] == 1
+
+
+@only_sync
+def test_partition_needs_its_own_policy_and_its_tables_keys(storage, mesh_storage_url, raw):
+    def isolate_readings():
+        with migrating(mesh_storage_url) as op:
+            schema.isolate_table(op, "readings")
+
+    raw.execute("CREATE TABLE readings (day int, site text) PARTITION BY LIST (day)")
+    isolate_readings()
+    raw.execute(f"CREATE TABLE monday PARTITION OF readings DEFAULT; GRANT ALL ON readings, monday TO {roles.NAME}")
+    assert "rows of monday" in storage.health().tenant_problems[0]
+    isolate_readings()
+    raw.execute("ALTER TABLE readings ADD FOREIGN KEY (site) REFERENCES sites")
+    assert storage.health()
+    raw.execute("ALTER TABLE monday ADD FOREIGN KEY (site) REFERENCES nodes")
+    assert "key of monday" in storage.health().tenant_problems[0]
+
+
+@only_sync
+def test_dormant_policy_hides_no_row_after_the_isolation(storage, mesh_storage_url, raw):
+    raw.execute("INSERT INTO tokens VALUES ('a', 'red'); CREATE POLICY old ON tokens TO pg_monitor USING (true)")
+    for _ in range(2):
+        with migrating(mesh_storage_url) as op:
+            schema.isolate_table(op, "tokens", "red")
+    assert [as_tenant(tenant, storage.repository(Token).count) for tenant in ("red", "blue")] == [1, 0]
 
 
 def test_lazy_storage_repeats_the_check_until_it_passes(mesh_storage_url, service):

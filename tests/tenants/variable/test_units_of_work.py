@@ -9,7 +9,15 @@ import pytest
 from sqlalchemy import make_url, select, text
 from sqlalchemy.orm import Session
 
-from mesh_storage import AlreadyExistsError, ConfigurationError, ConflictError, Mesh, MeshStorage, Node
+from mesh_storage import (
+    AlreadyExistsError,
+    ConfigurationError,
+    ConflictError,
+    Mesh,
+    MeshStorage,
+    Node,
+    SerializationError,
+)
 from tests.repositories.test_round_trips import UNITS, wire
 from tests.support.helpers import Undo, listening, message, node, refused
 from tests.support.platforms import needs_linux
@@ -221,6 +229,30 @@ def test_stream_keeps_its_tenant(storage):
     assert [next(entries).key, next(entries).key] == ["0-red", "1-red"]
     with TENANT.set("blue"), refused("tenant", "stream"):
         next(entries)
+
+
+def test_subscription_keeps_its_tenant(storage):
+    for tenant in "blue", "red":
+        as_tenant(tenant, storage.messages.send, message(tenant))
+    deliveries = as_tenant("red", storage.messages.subscribe, "b")
+    assert next(deliveries).message.id == "m-red"
+    with TENANT.set("blue"), refused("tenant", "subscription"):
+        next(deliveries)
+
+
+@only_sync
+def test_each_attempt_of_run_begins_as_the_same_tenant(storage):
+    attempts = []
+
+    def work(uow):
+        attempts.append(TENANT.get())
+        uow.state.put("a", b"")
+        TENANT.set("blue")
+        if len(attempts) == 1:
+            raise SerializationError
+
+    as_tenant("red", storage.run, work)
+    assert (attempts, as_tenant("red", storage.state.count)) == (["red", "red"], 1)
 
 
 def test_no_connection_keeps_a_tenant(service_url):
