@@ -45,9 +45,21 @@ class File(Base):
 
 
 class Image(File):
-    width = orm.mapped_column(sa.Integer, server_default="640")
     height = orm.mapped_column(sa.Integer, default=480)
     __mapper_args__ = {"polymorphic_identity": "image"}  # noqa: RUF012
+
+
+class Shelf(Base):
+    __tablename__ = "shelves"
+    id = orm.mapped_column(sa.Integer, primary_key=True)
+    kind = orm.mapped_column(sa.Text, server_default="shelf")
+    made = orm.mapped_column(sa.Text, server_default="made")
+    __mapper_args__ = {"polymorphic_on": kind, "polymorphic_identity": "shelf"}  # noqa: RUF012
+
+
+class WideShelf(Shelf):
+    width = orm.mapped_column(sa.Integer, server_default="640")
+    __mapper_args__ = {"polymorphic_identity": "wide"}  # noqa: RUF012
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +86,7 @@ def storage(request, url):
 def empty(engine):
     def truncate():
         with engine.begin() as connection:
-            connection.exec_driver_sql("TRUNCATE folders, files RESTART IDENTITY")
+            connection.exec_driver_sql("TRUNCATE folders, files, shelves RESTART IDENTITY")
 
     truncate()
     return truncate
@@ -191,6 +203,20 @@ def test_listeners_see_the_same_as_in_a_plain_session(storage, engine, empty, ev
     with storage.unit_of_work() as uow, counting_pipelines() as calls:
         assert run_on(uow.session, observe) == expected
     assert calls
+
+
+def test_server_default_of_a_subclass_is_loaded_as_in_a_plain_session(storage, engine, empty):
+    def observe(session):
+        with recording() as heard:
+            session.add(WideShelf())
+            session.flush()
+        return heard
+
+    with orm.Session(engine) as session:
+        expected = observe(session)
+    empty()
+    with storage.unit_of_work() as uow:
+        assert run_on(uow.session, observe) == expected
 
 
 def test_listener_of_a_sessionmaker_gets_a_precompiled_flush(url):

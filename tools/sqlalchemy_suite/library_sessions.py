@@ -9,7 +9,7 @@ import psycopg
 from psycopg.pq.abc import PGconn
 from pydantic import SecretStr
 from sqlalchemy import Engine, orm
-from sqlalchemy.orm import Session, mapperlib
+from sqlalchemy.orm import Session, UOWTransaction, mapperlib
 
 from mesh_storage import MeshStorage, Node, Settings, UnitOfWork
 from mesh_storage._mapping import model_info
@@ -103,10 +103,10 @@ class LibrarySessionReplacer(SessionReplacer):
     def _count_flushes(self) -> None:
         flush_plain_rows = Flusher.flush_plain_rows
 
-        def flush_and_count(flusher: Flusher) -> bool:
+        def flush_and_count(flusher: Flusher, context: UOWTransaction | None = None) -> bool:
             is_precompiled = True  # An error comes from the precompiled statements.
             try:
-                is_precompiled = flush_plain_rows(flusher)
+                is_precompiled = flush_plain_rows(flusher, context)
             finally:
                 if is_precompiled:
                     self._record.precompiled += 1

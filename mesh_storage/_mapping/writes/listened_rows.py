@@ -10,6 +10,7 @@ from sqlalchemy.orm import InstanceState, Session, UOWTransaction
 
 from mesh_storage._adapters.sqlalchemy import events_of, originals_of
 from mesh_storage._adapters.sqlalchemy.flush_events import delete_with_events, save_with_events
+from mesh_storage._adapters.sqlalchemy.mutable import wrap_values
 from mesh_storage._mapping.allowlist import has_statement_callbacks
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.session.statement_scope import Catalog
@@ -46,7 +47,7 @@ class ListenedRows:
     def _write(self, new: list[_State], edited: list[_State]) -> bool:
         plain = self._plain
         rows = [state.dict for state in new]
-        if not _can_insert(plain, rows) or has_statement_callbacks(plain.model.mapper):
+        if plain.extends_defaults or has_statement_callbacks(plain.model.mapper) or not _can_insert(plain, rows):
             return False
         changes: list[Change] = []
         for state in edited:
@@ -55,7 +56,12 @@ class ListenedRows:
             if changed:
                 changes.append(Change(state.identity or (), state.dict, changed))
         if rows or changes:
-            writes = self._execute(lambda: [*bind_updates(plain, changes), *bind_inserts(plain, rows)])
+            try:
+                writes = self._execute(lambda: [*bind_updates(plain, changes), *bind_inserts(plain, rows)])
+            except Exception:
+                for state in new:  # The statements before the failed one have given their objects the defaults.
+                    wrap_values(state)
+                raise
             states = {id(state.dict): state for state in (*new, *edited)}
             for write in writes:
                 self._finish(write, [states[id(row)] for row in write.rows])

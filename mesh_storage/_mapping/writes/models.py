@@ -58,6 +58,8 @@ class PlainModel:
         """Whether an UPDATE expires a column, which then takes another query to read."""
         self.returned_early = frozenset(name for name in model.columns if _is_returned_early(name, model))
         """The attributes that an UPDATE returns, although a flush would expire them. That saves a query."""
+        self.extends_defaults = any(_has_server_value(column) for column in _list_added_columns(model))
+        """Whether a subclass adds a column that the server fills in. A flush then returns only those of the base."""
         self._children = {name for name, link in self.links.items() if link.direction is not MANYTOONE}
         self._follows_deletions = any(map(_follows_deletion, self.links.values()))
 
@@ -126,6 +128,16 @@ def _is_returned_early(name: str, model: ModelInfo[Any]) -> bool:
     if column is model.mapper.version_id_col or model.mapper.base_mapper.eager_defaults is True:
         return False
     return column.computed is not None or getattr(column.onupdate, "is_clause_element", False)
+
+
+def _list_added_columns(model: ModelInfo[Any]) -> list[sa.Column[Any]]:
+    inherited = model.mapper.base_mapper.columns
+    return [column for column in model.columns.values() if not inherited.contains_column(column)]
+
+
+def _has_server_value(column: sa.Column[Any]) -> bool:
+    has_sql = any(getattr(default, "is_clause_element", False) for default in (column.default, column.onupdate))
+    return has_sql or column.server_default is not None or column.server_onupdate is not None
 
 
 def _is_loaded_eagerly(column: sa.Column[Any], model: ModelInfo[Any]) -> bool:

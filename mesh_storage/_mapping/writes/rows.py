@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from sqlalchemy import Uuid
-from sqlalchemy.exc import SAWarning
+from sqlalchemy.exc import InvalidRequestError, SAWarning
 from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
@@ -139,7 +139,8 @@ class InsertWrite(Write):
 
     def check(self) -> None:
         if self._insert.returned and self.row_count < len(self.rows):
-            raise FlushError(
+            kind = InvalidRequestError if self._is_joined and self._insert.matched_keys else FlushError  # As in a flush
+            raise kind(
                 f"the INSERT into {self._insert.model.table.name} has returned {self.row_count} of {len(self.rows)} "
                 "rows; a trigger may have skipped the others"
             )

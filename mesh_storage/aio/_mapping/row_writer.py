@@ -9,6 +9,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_dict, instance_state
 from sqlalchemy.orm.exc import FlushError, StaleDataError
@@ -257,7 +258,8 @@ class AsyncRowWriter[M]:
         try:
             await self._send(batches, rows)
         except Exception:
-            await self._roll_back_session()
+            if isinstance(batches[0], Write) or batches[0].is_complete:  # Otherwise, only a query has failed.
+                await self._roll_back_session()
             raise
 
     async def _execute(self, writes: Sequence[Write], rows: Sequence[Values]) -> None:
@@ -282,7 +284,7 @@ class AsyncRowWriter[M]:
         try:
             for write in writes:
                 write.check()
-        except (FlushError, StaleDataError) as error:
+        except (FlushError, InvalidRequestError, StaleDataError) as error:
             self._transaction.fail(translate(error))
             await self._roll_back_session()
             raise translate_error(self._transaction, self._model.write_footprint, error, has_written=True) from error
