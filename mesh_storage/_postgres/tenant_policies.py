@@ -166,8 +166,6 @@ _DEFINED = re.compile(r"(\w+)(?: \([\w, ]+\))? AS (?:NOT )?(?:MATERIALIZED )?\("
 def find_tables(statement: Statement) -> frozenset[str]:
     """Return the tables that a statement uses, in the form of `Policies.isolated`."""
     sql = statement.sql.decode()
-    if not sql:  # The statement only describes a call that goes through a Session.
-        return statement.tables
     names = {".".join(_unquote(part) for part in parts if part) for parts in _USED.findall(sql)}
     return frozenset(names.difference(_DEFINED.findall(sql)))
 

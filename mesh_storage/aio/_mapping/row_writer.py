@@ -40,7 +40,7 @@ from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
 from mesh_storage.aio._mapping.statements import naming_field, translate_error
 from mesh_storage.aio._postgres.fast_path import may_bypass_session, may_write_rows
 from mesh_storage.aio._postgres.pipelines import send_batches
-from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._postgres.transaction import AsyncTransaction, require_tenant
 from mesh_storage.aio._session.savepoint import savepoint
 from mesh_storage.aio._session.session import session_of
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError, MeshStorageError
@@ -245,6 +245,9 @@ class AsyncRowWriter[M]:
 
     async def _send(self, batches: Sequence[Batch], rows: Sequence[Values] = ()) -> None:
         """Execute statements. If the server rejects a value of the rows, the error names its attribute."""
+        if self._transaction.pool.tenancy is not None:
+            self._transaction.require_transaction()
+            await require_tenant(self._transaction, self._model.write_footprint)
         error = await send_batches(self._transaction, batches)
         if error is None:
             return

@@ -36,7 +36,7 @@ from mesh_storage._postgres.error_translation import QUOTED
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._concurrency.primitives import call_back, call_sqlalchemy
 from mesh_storage.aio._postgres.fast_path import may_bypass_session
-from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._postgres.transaction import AsyncTransaction, require_tenant
 from mesh_storage.aio._session.session import AsyncJoinedSession, session_of
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError
 from mesh_storage.models import LogEntry, Message
@@ -52,6 +52,8 @@ async def _call_translated[T](transaction: AsyncTransaction, footprint: Statemen
     """Call a function that uses a session, and translate the errors of SQLAlchemy and the driver."""
     if footprint.writes:
         transaction.require_transaction()
+    if transaction.pool.tenancy is not None:
+        await require_tenant(transaction, footprint)
     # The first statement of a write may be precompiled, and then takes BEGIN along. The session shares when it has to.
     await transaction.perform(transaction.begin_commands if footprint.writes else transaction.share)
     writes_before = transaction.connection.session_writes

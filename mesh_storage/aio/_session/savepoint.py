@@ -1,12 +1,13 @@
 """Savepoints of a unit of work, kept in step with its ORM session if it has one."""
 
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 
 from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from mesh_storage._adapters.sqlalchemy import events_of
+from mesh_storage._postgres.tenancy import TenantBinding
 from mesh_storage._postgres.transaction.error_mapping import failed_before
 from mesh_storage._postgres.transaction.states import OPEN
 from mesh_storage._util.callers import EDITING
@@ -81,6 +82,17 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
     transaction.objects.scopes.keep(scope)
     transaction.savepoints.leave(outer)
     await transaction.perform(_end, transaction, "release_savepoint", name, b"RELEASE " + name)
+
+
+@asynccontextmanager
+async def tenant_savepoint(transaction: AsyncTransaction, binding: TenantBinding) -> AsyncGenerator[None]:
+    """Like `savepoint`, but let the block end under any tenant."""
+    with ExitStack() as ending:
+        async with savepoint(transaction):
+            try:
+                yield
+            finally:
+                ending.enter_context(binding.suspended())
 
 
 async def _load_expired(transaction: AsyncTransaction) -> None:

@@ -52,7 +52,7 @@ from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._util.nested_sizes import check_nested_size
 from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
 from mesh_storage.aio._postgres.commit import commit
-from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._postgres.transaction import AsyncTransaction, check_tenant
 from mesh_storage.aio._session.flusher import AsyncFlusher
 from mesh_storage.aio._session.lifecycle import AsyncSessionLifecycle
 from mesh_storage.aio._session.nested import AsyncNestedTransactions
@@ -249,6 +249,8 @@ class AsyncJoinedSession(HookedSession):
 
     def _is_current(self, state: _State) -> bool:
         """Refresh an outdated object that `get` or a lazy load has found. Return False if its row is gone."""
+        if self._joined.binding is not None:
+            check_tenant(self._joined, self._joined.binding)
         if state not in self.outdated.columns or self.outdated.is_flushing or self.outdated.is_refreshing:
             return True
         with suppress(MissingGreenlet):  # Under asyncio, a known parent stays readable without `await`.
@@ -430,6 +432,8 @@ class AsyncJoinedSession(HookedSession):
 
     def _prepare_deletion(self, given: Iterable[Any]) -> list[Any]:
         """Return the objects to delete. An argument of `put` or `update` stands for the session's object."""
+        if self._joined.binding is not None:
+            check_tenant(self._joined, self._joined.binding)
         entities = [*given]
         detached = self._joined.objects.detached
         for number, entity in enumerate(entities):
