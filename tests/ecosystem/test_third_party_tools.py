@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 
 USED = """
 import asyncio, re, sys
-from mesh_storage import AlreadyExistsError, MeshStorage, Node
+from mesh_storage import AlreadyExistsError, Mesh, MeshStorage, Node
 from mesh_storage.aio import AsyncMeshStorage
 
 def use(url):
@@ -67,6 +67,29 @@ spans = kept.get_finished_spans()
 statements = [span for span in spans if "nodes" in re.findall("[A-Za-z_']+", span.attributes.get("db.statement", ""))]
 print([(span.name.split()[0], span.status.status_code.name) for span in statements])
 """
+FLUSH = """
+def flush(url):
+    with MeshStorage.open(url) as storage, storage.begin() as uow:
+        uow.session.add_all([Mesh(name="m"), Node(name="a", ip_address="10.0.0.1")])
+"""
+SENTRY_PARENTS = (
+    SENTRY.replace("    use(", "    flush(").replace("    asyncio.run(use_async(sys.argv[1]))\n", "")
+    + """
+inserts = [span for span in spans if span["name"].startswith("INSERT")]
+print(len(inserts), len({span["parent_span_id"] for span in inserts}))
+"""
+)
+COMMENTER = """
+from opentelemetry.instrumentation.sqlalchemy import SQLAlchemyInstrumentor
+from opentelemetry.sdk.trace import TracerProvider
+from mesh_storage._postgres.adapters.prepared import Prepared
+
+sent, prepare = [], Prepared.__init__
+Prepared.__init__ = lambda self, statement, *more: sent.append(statement.sql) or prepare(self, statement, *more)
+SQLAlchemyInstrumentor().instrument(tracer_provider=TracerProvider(), skip_dep_check=True, enable_commenter=True)
+flush(sys.argv[1])
+print([b"traceparent" in sql for sql in sent if sql.startswith(b"INSERT")])
+"""
 
 
 def run(program: str, url: str) -> str:
@@ -85,6 +108,16 @@ def test_default_sentry_integration_traces_sync_and_async_statements(mesh_storag
 @pytest.mark.heavy
 def test_opentelemetry_sqlalchemy_instrumentation_traces_sync_and_async_statements(mesh_storage_url: str) -> None:
     assert run(OPENTELEMETRY, mesh_storage_url) == str([("INSERT", "UNSET"), ("INSERT", "ERROR"), ("SELECT", "UNSET")])
+
+
+@pytest.mark.heavy
+def test_sentry_spans_of_one_pipeline_have_the_same_parent(mesh_storage_url: str) -> None:
+    assert run(FLUSH + SENTRY_PARENTS, mesh_storage_url).splitlines()[-1] == "2 1"
+
+
+@pytest.mark.heavy
+def test_opentelemetry_commenter_reaches_each_statement_of_a_flush(mesh_storage_url: str) -> None:
+    assert run(FLUSH + COMMENTER, mesh_storage_url) == str([True, True])
 
 
 def columns_of(model: type) -> dict[str, list[str]]:
