@@ -42,7 +42,7 @@ TABLES = Statement(
         SELECT relnamespace FROM pg_class WHERE relname = 'mesh_consensus_log' AND NOT pg_table_is_visible(oid)
     )
     ORDER BY 2
-    """  # noqa: S608 - constant SQL
+    """
 )
 KEYS = Statement(
     """

@@ -216,6 +216,12 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="roll from a release (%(const)s) to this tree and back",
     )
     given = parser.parse_args(arguments)
+    _check_options(parser, given)
+    return given
+
+
+def _check_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
+    """Reject invalid combinations, and fill in the default duration."""
     if given.record and not given.check:
         parser.error("--record writes the limits of --check; to save a run, pass --json")
     if given.seconds is None and given.check:
@@ -239,7 +245,6 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     _check_cluster_options(parser, given)
     _check_service_options(parser, given)
     _check_tenant_options(parser, given)
-    return given
 
 
 def _check_service_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:

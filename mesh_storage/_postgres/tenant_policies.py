@@ -101,7 +101,8 @@ LEAKING_VIEWS = Statement(
 LACKING_TENANT = Statement(
     rf"""
     WITH {POLICIES_CTE}, applied AS (
-        SELECT polrelid, polpermissive, (polname = 'mesh_tenant' OR condition !~ '\m(OR|CASE|COALESCE|IS|NOT)\M|<>') AND (
+        SELECT polrelid, polpermissive,
+        (polname = 'mesh_tenant' OR condition !~ '\m(OR|CASE|COALESCE|IS|NOT)\M|<>') AND (
             SELECT bool_and(coalesce(current_setting(setting[1], true), '') = '')
             FROM regexp_matches(condition, 'current_setting\(''([^'']+)''', 'g') AS setting
         ) IS TRUE AS hides_all

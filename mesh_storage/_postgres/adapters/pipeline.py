@@ -14,6 +14,7 @@ from mesh_storage._postgres.adapters.prepared import Prepared, pipeline_result
 from mesh_storage._postgres.adapters.psycopg_calls import WAIT_R, Ready
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.query_plans import Commands
+from mesh_storage._postgres.statement import Row
 
 _ROWS = ExecStatus.TUPLES_OK.value
 _DONE = ExecStatus.COMMAND_OK.value
@@ -37,14 +38,14 @@ class RoundTrip:
         self.count = 0
         """The number of executions."""
         self.is_full = False
-        self._is_limited = is_limited
+        self.is_limited = is_limited
         self._room = _MAX_BYTES if is_limited else math.inf
 
     def add(self, batch: Batch, prepared: Prepared) -> None:
         """Encode the executions of a batch that have no result yet, until the round trip is full."""
         start = len(batch.results)
         count_before = self.count
-        end = start + _MAX_EXECUTIONS - self.count if self._is_limited else None
+        end = start + _MAX_EXECUTIONS - self.count if self.is_limited else None
         part = EncodedPart(batch, prepared)
         transformer = prepared.transformer
         executions: list[Sequence[Buffer | None]] = []
@@ -57,7 +58,7 @@ class RoundTrip:
                     size += len(value)
             self._room -= size
             # A thread sends a very large row, and cannot read the results of earlier statements meanwhile.
-            if size > LARGE_BYTES and self.count and self._is_limited:
+            if size > LARGE_BYTES and self.count and self.is_limited:
                 break
             if transformer.types != types or not executions:
                 types = transformer.types
@@ -70,7 +71,7 @@ class RoundTrip:
         if executions:
             part.span = slice(start, start + self.count - count_before)
             self.parts.append(part)
-        self.is_full = self._is_limited and (self._room <= 0 or self.count == _MAX_EXECUTIONS)
+        self.is_full = self.is_limited and (self._room <= 0 or self.count == _MAX_EXECUTIONS)
 
     def group_announced(self) -> list[list[EncodedPart]]:
         """Return the parts that listeners see. Consecutive ones with the same statement are one `executemany`."""
@@ -101,6 +102,7 @@ class EncodedPart:
 
     def load(self, results: list[PGresult]) -> None:
         """Give the batch the results of its next executions."""
+        loaded: list[list[Row]]
         if results[0].status == _ROWS:
             loaded = [self.prepared.load(result, keep=True) for result in results]
             row_count = sum([len(rows) for rows in loaded])
