@@ -303,6 +303,9 @@ def test_backup_error_lists_grants_needed_to_read_application_tables(service: Se
     try:
         roles.grants_on(service, None, role, None, ["alembic_version"], apply=True)
         reader = Server({**service.connect, "user": role, "password": "hush"})
+        with pytest.raises(ConfigurationError, match="hides rows of regions from this role; back up as the --reader"):
+            backup.backup(reader, tmp_path / "backup", tables=TABLES)
+        run(service, f'ALTER ROLE "{role}" BYPASSRLS')
         with pytest.raises(ConfigurationError, match="run as an administrator or superuser: ") as refused:
             backup.backup(reader, tmp_path / "backup", tables=TABLES)
         run(service, str(refused.value).partition("superuser: ")[2])
