@@ -6,7 +6,7 @@ remaining events. SQLAlchemy's unit of work runs only if that method declines.
 """
 
 from collections.abc import Callable, Container, Iterable, Sequence
-from itertools import chain, takewhile
+from itertools import chain, groupby, takewhile
 from operator import attrgetter
 from typing import Any
 
@@ -16,7 +16,7 @@ from sqlalchemy.orm import InstanceState, Session, UOWTransaction
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
-from mesh_storage._adapters.sqlalchemy import FlushedEarly, events_of, is_clean, originals_of
+from mesh_storage._adapters.sqlalchemy import FlushedEarly, events_of, is_clean, list_mappers, originals_of
 from mesh_storage._adapters.sqlalchemy.flush import abort_flush, list_changes
 from mesh_storage._adapters.sqlalchemy.flush_events import listening_last
 from mesh_storage._adapters.sqlalchemy.object_state import is_edited
@@ -293,10 +293,17 @@ class AsyncFlusher:
     def _check(self, new: list[Any], changed: list[Any], deleted: list[Any]) -> None:
         """Raise if a value is invalid, or if a change relies on a value that the row no longer has."""
         outdated = self._outdated
-        for entity in chain(new, changed):
-            preparer_of(model_of(entity.__class__)).check_assigned(entity, in_flush=True)
-        check_collections(map(instance_state, changed))
-        check_assigned_versions(self._session, outdated, chain(changed, deleted))
+        for class_, entities in groupby(chain(new, changed), type):
+            preparer = preparer_of(model_of(class_))
+            for entity in entities:
+                preparer.check_assigned(entity, in_flush=True)
+        # Most models need neither of these checks, which would add a twentieth to the time of a large flush.
+        states = [instance_state(entity) for entity in changed]
+        mappers = list_mappers(states)
+        if any(mapper.relationships for mapper in mappers):
+            check_collections(states)
+        if deleted or any(mapper.version_id_col is not None for mapper in mappers):
+            check_assigned_versions(self._session, outdated, chain(changed, deleted))
         # These are empty until the block commits and continues, or an object joins from outside.
         if outdated.columns or outdated.relationships or outdated.unverified:
             try:
