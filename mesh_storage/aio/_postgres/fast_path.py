@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from mesh_storage._adapters.sqlalchemy import find_own_events, has_listeners
+from mesh_storage._adapters.sqlalchemy import find_own_events, has_own_listeners
 from mesh_storage._mapping.allowlist import READS, WRITES, allowlist_of
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -42,7 +42,7 @@ def may_write_rows(transaction: AsyncTransaction, model: ModelInfo[Any], call: s
     if transaction.is_waiting:  # A listener of the checkout or of the transaction may add one to the `Connection`.
         may_have_own = listeners.sets_state_at_checkout or listeners.on_transaction
     else:
-        may_have_own = has_listeners(transaction.connection.sqlalchemy)
+        may_have_own = has_own_listeners(transaction.connection.sqlalchemy)
     if may_have_own or listeners.need_flush:
         return False
     session: Any = transaction.session

@@ -1,6 +1,7 @@
 """The direct calls of several tenants share a batch, but no statement."""
 
 import pytest
+from sqlalchemy import Connection
 
 from mesh_storage import AlreadyExistsError, ConfigurationError, NotFoundError, StorageTimeoutError
 from tests.repositories.test_round_trips import wire
@@ -67,6 +68,8 @@ def test_round_trips_do_not_grow_with_the_tenants(wire, storage):
             outcomes(storage, calls)
         return wire.cost_of(lambda: outcomes(storage, calls)).round_trips
 
+    with listening("begin", lambda _: None, Connection):  # SQLAlchemy's flag for listeners stays set afterwards.
+        pass
     assert count_round_trips(storage.node_states.merge, {}) == 2
     assert count_round_trips(storage.node_states.get) == 1
 
