@@ -17,6 +17,8 @@ from tests.support.both_apis import opener
 from tests.support.helpers import ids, listed, listening
 from tests.support.repository_calls import id_of
 
+pytestmark = pytest.mark.one_server  # A distributed database uses no windows.
+
 THEN = datetime(2024, 2, 29, 12, tzinfo=UTC)
 SMALL_SIZE = 3000
 ORDERS = ["last_seen", "-last_seen"]
