@@ -29,7 +29,7 @@ _DELETED_BEFORE = {
 
 SELECT_TENANT = Statement("SELECT set_config('app.tenant', :tenant, true)")
 SETTINGS = Statement("SELECT current_setting('app.tenant'), CAST(current_setting('track_counts') AS boolean)")
-# Another deployment of the library in the same database has tenants of its own.
+# Another deployment of the library in the same database has separate tenants.
 TABLES = Statement(
     f"""
     WITH {POLICIES_CTE}

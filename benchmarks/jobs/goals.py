@@ -1,4 +1,4 @@
-"""The CPU ratios that some jobs should reach. A goal is printed beside the figure, and fails nothing."""
+"""The CPU ratios that some jobs should reach. A goal is printed next to the figure, and fails nothing."""
 
 GOALS = {
     "get, edit JSON": 0.55,

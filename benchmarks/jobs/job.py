@@ -87,7 +87,7 @@ def add_driver(url: str) -> str:
 
 @contextmanager
 def open_clients(url: str, session_class: type[Session] | None = None) -> Generator[Clients]:
-    """Yield clients whose Sessions have this class on both sides."""
+    """Yield clients whose Sessions have this class, for the library and for the baseline."""
     engine = sqlalchemy.create_engine(add_driver(url))  # OpenTelemetry replaces this function in its module.
     try:
         with MeshStorage.open(url, session_class=session_class) as storage:

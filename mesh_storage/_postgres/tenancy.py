@@ -96,7 +96,7 @@ def missing_tenant(tables: Iterable[str]) -> ConfigurationError:
 
 
 class TenantBinding:
-    """The tenant of something that outlasts a call. It is that of its creation, or else of its first use."""
+    """The tenant under which a unit of work, a stream or a watch was created or, if there was none, first used."""
 
     __slots__ = ("_is_suspended", "_is_used", "_subject", "_tenancy", "tenant")
 

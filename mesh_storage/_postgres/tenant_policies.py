@@ -1,4 +1,4 @@
-"""What the catalog says about the isolation of tenants, for the role of the current session."""
+"""Catalog queries that check the isolation of tenants for the role of the current session."""
 
 import re
 from functools import lru_cache

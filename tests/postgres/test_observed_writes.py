@@ -6,9 +6,9 @@ from functools import partial
 import psycopg
 import pytest
 import sqlalchemy as sa
-from sqlalchemy import orm
+from sqlalchemy import Connection, orm
 
-from mesh_storage import AlreadyExistsError, ConfigurationError, MeshStorageError
+from mesh_storage import AlreadyExistsError, ConfigurationError, MeshStorage, MeshStorageError, Node
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.statement import Statement
 from mesh_storage.sync._postgres.connection import ServerConnection
@@ -261,3 +261,18 @@ def test_span_of_a_tracer_ends_while_the_next_statement_still_runs(storage, raw)
     with listening("after_cursor_execute", release), counting_pipelines() as calls, storage.begin(timeout=10) as uow:
         run_on(uow.session, lambda session: session.add_all([Part(), Tool(id=1)]))
     assert calls == [2]
+
+
+def test_listener_of_the_connection_class_sees_a_flush(mesh_storage_url):
+    seen = []
+
+    def record(_connection, _cursor, statement, *_):
+        seen.append(statement.split()[0])
+
+    with MeshStorage.open(mesh_storage_url) as storage:
+        stored = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
+        with listening("before_cursor_execute", record, Connection), storage.begin() as uow:
+            uow.nodes.get(stored.id).port = 81
+            uow.session.add(Node(name="gw-2", ip_address="10.0.0.2"))
+        assert storage.nodes.get(stored.id).port == 81
+    assert {"INSERT", "UPDATE"} <= {*seen}

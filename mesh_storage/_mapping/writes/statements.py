@@ -55,7 +55,7 @@ class Parameter:
         """Return the values to pass to psycopg."""
         if self._process is None:
             return values
-        # psycopg encodes one value at a time, which is slower. However, it needs no memory for the texts of the others.
+        # psycopg encodes one value at a time, which is slower. However, it needs no memory for the others' strings.
         if is_plain_json(self.column, values) and (written := jsonb.write_small(values)):
             return written.texts
         return [*map(self._process, values)]

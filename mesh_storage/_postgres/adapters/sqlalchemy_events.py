@@ -99,7 +99,7 @@ def _create_context(connection: sqlalchemy.Connection, statement: Statement, cur
 
 
 def report_conversion_error(engine: Any, error: Exception) -> BaseException:
-    """Emit `handle_error` for the error of a default function or a column type, and return what a flush would raise."""
+    """Emit `handle_error` for an error of a default function or a column type, and return a flush's exception."""
     failure = _Failure(engine, error, None, "a write of a row", {})
     wrapped: Exception = DBAPIError.instance(failure.statement, {}, error, psycopg.Error, hide_parameters=True)
     failure.sqlalchemy_exception = wrapped

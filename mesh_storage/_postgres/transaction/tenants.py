@@ -9,7 +9,7 @@ from psycopg import sql
 from mesh_storage.errors import InvalidInputError
 
 type TenantName = str | int | UUID
-"""What an application may use to name a tenant. The database stores its text."""
+"""The types that can name a tenant. The database stores the value as text."""
 
 SERVICE_NAME = "mesh_storage"
 """The reserved tenant, which owns the leases and the schedules that were created outside a tenant."""
