@@ -5,12 +5,12 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from mesh_storage._queue.types import LEASE, Delivery
+from mesh_storage._features.queue.types import LEASE, Delivery
 from mesh_storage._util.arguments import Duration
 from mesh_storage._util.signals import announce_shutdown
 from mesh_storage.aio import AsyncMeshStorage, AsyncStorageView
 from mesh_storage.aio._concurrency.primitives import run_to_end
-from mesh_storage.aio._queue.long_polls import release
+from mesh_storage.aio._features.queue.long_polls import release
 from mesh_storage.errors import InvalidInputError
 
 __all__ = ["end_polls_on_signal", "long_poll"]

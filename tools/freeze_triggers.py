@@ -5,7 +5,7 @@ An existing file is never changed, because it may have been released.
 
 from pathlib import Path
 
-from mesh_storage._changes.types import WATCHED
+from mesh_storage._features.changes.types import WATCHED
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.schema.triggers import library_tables
 from tools.trigger_functions import define_log_function

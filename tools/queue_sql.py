@@ -15,10 +15,10 @@ from itertools import pairwise, product
 from types import ModuleType
 from typing import get_args
 
+from mesh_storage._features.queue.types import State
 from mesh_storage._postgres.statement import InsertTemplate, Statement, StatementVariants
-from mesh_storage._queue.types import State
 
-QUEUE = "mesh_storage._queue"
+QUEUE = "mesh_storage._features.queue"
 MODULES = (
     *(f"{QUEUE}.sql.{name}" for name in ("claim", "ack", "enqueue", "store", "settle", "outcomes")),
     *(f"{QUEUE}.{name}" for name in ("due_polls", "sql.delete", "sql.citus", "sql.backlog")),

@@ -6,10 +6,10 @@ To change a function, edit it here, and put its statement in the part `triggers`
 import re
 from collections.abc import Iterator
 
-from mesh_storage._changes.types import EXPIRING, EXPIRY, WATCHED
+from mesh_storage._features.changes.types import EXPIRING, EXPIRY, WATCHED
+from mesh_storage._features.queue.sql.common import is_listed
+from mesh_storage._features.queue.sql.outcomes import SELECT_TENANT_COLUMNS
 from mesh_storage._postgres.query_plans import DISABLED, as_filter, seek, seek_next
-from mesh_storage._queue.sql.common import is_listed
-from mesh_storage._queue.sql.outcomes import SELECT_TENANT_COLUMNS
 from mesh_storage.models import Base
 from mesh_storage.models.table_names import EPOCH, LOG
 from mesh_storage.schema.triggers.library_tables import (

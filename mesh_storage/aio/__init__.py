@@ -10,7 +10,8 @@ from mesh_storage._util.extras import describe_extra
 if find_spec("greenlet") is None:
     raise ImportError(f"mesh_storage.aio needs {describe_extra('async')}")
 
-from mesh_storage.aio._cache.repositories import (
+from mesh_storage.aio._concurrency.blocking_calls import AsyncOpening
+from mesh_storage.aio._features.cache.repositories import (
     AsyncCached,
     AsyncCachedMeshes,
     AsyncCachedNodes,
@@ -19,10 +20,9 @@ from mesh_storage.aio._cache.repositories import (
     AsyncCachedRoutingTable,
     AsyncCachedRuntimeConfig,
 )
-from mesh_storage.aio._changes.mirror import AsyncMirror
-from mesh_storage.aio._concurrency.blocking_calls import AsyncOpening
-from mesh_storage.aio._leases.lease import AsyncLease
-from mesh_storage.aio._queue.claims import AsyncDeliveryIterator
+from mesh_storage.aio._features.changes.mirror import AsyncMirror
+from mesh_storage.aio._features.leases.lease import AsyncLease
+from mesh_storage.aio._features.queue.claims import AsyncDeliveryIterator
 from mesh_storage.aio.storage import AsyncMeshStorage
 from mesh_storage.aio.storage_view import AsyncStorageView
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork

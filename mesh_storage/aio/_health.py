@@ -9,9 +9,9 @@ from mesh_storage._postgres.replication import ServerState
 from mesh_storage._postgres.tenant_policies import LEAKING_VIEWS, POLICIES, Policies
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.tenants import NO_TENANT
-from mesh_storage.aio._citus.shards import is_single_server
-from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools
 from mesh_storage.aio._concurrency.primitives import call_sqlalchemy, together
+from mesh_storage.aio._features.citus.shards import is_single_server
+from mesh_storage.aio._features.citus.worker_pools import AsyncWorkerPools
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.replicas import AsyncReplica
 from mesh_storage.aio._postgres.server_state import query_server_state

@@ -11,7 +11,7 @@ from mesh_storage.aio._direct.call import Target
 from mesh_storage.aio._direct.executor import AsyncCallExecutor
 from mesh_storage.aio._direct.own_proxy import build_own_proxy
 from mesh_storage.aio._direct.proxy import proxy_class
-from mesh_storage.aio._leases.lease import AsyncLease
+from mesh_storage.aio._features.leases.lease import AsyncLease
 from mesh_storage.aio.repositories import (
     AsyncMeshRepository,
     AsyncModelRepository,

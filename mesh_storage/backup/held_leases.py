@@ -6,7 +6,7 @@ next holder waits until it expires.
 
 from psycopg.sql import Literal
 
-from mesh_storage._kv.sql import IS_LEASE
+from mesh_storage._features.kv.sql import IS_LEASE
 from mesh_storage.backup import catalog
 from mesh_storage.schema.sql_helpers import Driver, execute, quoted, value
 from mesh_storage.schema.table_lookup import Location

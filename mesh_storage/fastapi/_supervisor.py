@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from functools import partial
 
-from mesh_storage._kv.restarts import FATAL, Restarts, find_transient
-from mesh_storage._queue.handlers import DEFAULT_STOP
+from mesh_storage._features.kv.restarts import FATAL, Restarts, find_transient
+from mesh_storage._features.queue.handlers import DEFAULT_STOP
 from mesh_storage._util.arguments import check_done
 from mesh_storage._util.callers import find_definition
 from mesh_storage._util.clock import now

@@ -8,7 +8,7 @@ import pytest
 
 from mesh_storage import aio
 from mesh_storage.sync import repositories
-from mesh_storage.sync._cache import repositories as cached
+from mesh_storage.sync._features.cache import repositories as cached
 from tests.support.processes import python
 
 ORIGINALS = {

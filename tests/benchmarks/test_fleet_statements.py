@@ -15,7 +15,7 @@ import pytest
 from benchmarks.fleet.features import FeatureService, prepare_database
 from benchmarks.fleet.plan import FEATURES, Plan, format_node_id
 from benchmarks.fleet.server import BundledServer, create_database, start_server
-from mesh_storage.aio._queue.poll_schedule import AsyncPollTimer
+from mesh_storage.aio._features.queue.poll_schedule import AsyncPollTimer
 
 pytestmark = pytest.mark.heavy
 

@@ -21,7 +21,7 @@ from mesh_storage import (
     Route,
     schema,
 )
-from mesh_storage.sync._cache import repositories as module
+from mesh_storage.sync._features.cache import repositories as module
 from tests.support import both_apis, reusable_database
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import Open

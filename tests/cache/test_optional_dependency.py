@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage
-from mesh_storage._cache import redis_client
+from mesh_storage._features.cache import redis_client
 from tests.support.processes import python
 from tests.support.redis_server import RedisServer
 

@@ -15,7 +15,7 @@ import psycopg
 import pytest
 
 from mesh_storage import Cached, ConfigurationError, MeshStorage, UnitOfWork
-from mesh_storage._cache import change_tracker
+from mesh_storage._features.cache import change_tracker
 from mesh_storage.testing import Databases
 from tests.cache.conftest import LATEST, NEVER, POLL, entries_of, put
 from tests.postgres.replicas.conftest import deployed

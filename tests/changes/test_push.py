@@ -267,7 +267,7 @@ def test_watches_and_lease_waiters_open_few_connections_beyond_the_pool(open_sto
 @without_pooler
 def test_release_wakes_a_lease_waiter(open_storage, url, writer, raw, monkeypatch):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}._leases.lease._POLL_S", RARELY)
+        monkeypatch.setattr(f"mesh_storage.{api}._features.leases.lease._POLL_S", RARELY)
 
     def acquire():
         with storage.lease("leader", b"b", ttl=600) as lease:

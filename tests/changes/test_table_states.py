@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from mesh_storage import CompactedError, MeshStorage, Node, schema
-from mesh_storage._changes.types import WATCHABLE
+from mesh_storage._features.changes.types import WATCHABLE
 from tests.support import roles
 from tests.support.app_migrations import migrate
 from tests.support.processes import eventually

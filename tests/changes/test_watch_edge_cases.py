@@ -13,8 +13,8 @@ import psycopg
 import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, schema
-from mesh_storage._changes.spool import Spool
-from mesh_storage.sync._changes import watch
+from mesh_storage._features.changes.spool import Spool
+from mesh_storage.sync._features.changes import watch
 from tests.support.helpers import END_OTHER_SESSIONS, POLL, Raw, keys, put
 from tests.support.postgres_servers import new_cluster
 from tests.support.processes import eventually

@@ -12,8 +12,8 @@ import threading
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage
-from mesh_storage._kv.timing import SCHEDULE_PREFIX, TaskSchedule
-from mesh_storage.sync._leases import tasks
+from mesh_storage._features.kv.timing import SCHEDULE_PREFIX, TaskSchedule
+from mesh_storage.sync._features.leases import tasks
 from tests.chaos.consumer import settings
 
 INTERVAL_S = 0.25

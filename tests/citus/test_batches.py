@@ -38,7 +38,7 @@ def storage(open_storage, cluster):
 @pytest.fixture(autouse=True)
 def _only_the_cursor(monkeypatch):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}._queue.delivery_poller._RECHECKED", 0)
+        monkeypatch.setattr(f"mesh_storage.{api}._features.queue.delivery_poller._RECHECKED", 0)
 
 
 def wait_for_polls(number):

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from mesh_storage._kv.timing import UPTIME_PREFIX
+from mesh_storage._features.kv.timing import UPTIME_PREFIX
 from mesh_storage.errors import UnavailableError
 from tests.citus.cluster import message, sql, unique
 from tests.support.both_apis import opener
@@ -52,7 +52,7 @@ def test_claim_skips_the_receivers_of_a_failed_worker(storage, receivers, failur
     if not is_direct:
         # If the healthy worker's probe is late too, no worker is skipped. Only a direct call is retried after that.
         for api in ("aio", "sync"):
-            monkeypatch.setattr(f"mesh_storage.{api}._citus.worker_monitor._PATIENCE_S", PROMPT_S / 3)
+            monkeypatch.setattr(f"mesh_storage.{api}._features.citus.worker_monitor._PATIENCE_S", PROMPT_S / 3)
     assert storage.messages.claim(receivers) == []
     storage.messages.send_many(map(message, receivers))
     with failure:
@@ -188,7 +188,7 @@ def either_polling(request, cluster):
 @pytest.mark.usefixtures("either_polling")
 def test_idle_consumer_finds_new_deliveries_on_each_worker(storage, receivers, monkeypatch):
     for api in ("aio", "sync"):  # A periodic claim would find the deliveries even if the polls missed them.
-        monkeypatch.setattr(f"mesh_storage.{api}._queue.consumer._MAX_IDLE_S", 3600)
+        monkeypatch.setattr(f"mesh_storage.{api}._features.queue.consumer._MAX_IDLE_S", 3600)
     handled = queue.Queue()
     with consuming(storage.consume, receivers, lambda _, delivery: handled.put(delivery.receiver)):
         for receiver in receivers:

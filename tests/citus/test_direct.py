@@ -25,7 +25,7 @@ def open_direct(request, cluster):
 
 @pytest.fixture
 def lasting_numbers(monkeypatch):
-    monkeypatch.setattr("mesh_storage._citus.worker_calls._MAX_AGE_S", math.inf)
+    monkeypatch.setattr("mesh_storage._features.citus.worker_calls._MAX_AGE_S", math.inf)
 
 
 @contextmanager
@@ -71,8 +71,8 @@ def list_warnings(caplog):
 @pytest.mark.parametrize("options", [{}, {"within": 60, "timeout": 30}, {"durability": "relaxed"}], ids=str)
 def test_fleet_calls_send_nothing_to_the_coordinator(cluster, open_direct, monkeypatch, options):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}._citus.shards._MAX_AGE_S", math.inf)
-        monkeypatch.setattr(f"mesh_storage.{api}._citus.worker_pools._PATIENCE_S", 30)
+        monkeypatch.setattr(f"mesh_storage.{api}._features.citus.shards._MAX_AGE_S", math.inf)
+        monkeypatch.setattr(f"mesh_storage.{api}._features.citus.worker_pools._PATIENCE_S", 30)
     with open_direct() as storage:
         view = storage.with_options(**options)
         serve(view, unique())
@@ -150,7 +150,7 @@ def test_address_that_leads_to_another_cluster_is_not_used(cluster, new_cluster,
     with new_cluster() as other:
         other.deploy()
         monkeypatch.setattr(
-            "mesh_storage._citus.direct_layout.WorkerAddress", lambda host, port, _: (host, port, other.name)
+            "mesh_storage._features.citus.direct_layout.WorkerAddress", lambda host, port, _: (host, port, other.name)
         )
         with opened(cluster.url(), citus_direct=True) as storage:
             serve(storage, unique())
@@ -186,7 +186,7 @@ def test_application_column_gets_its_default_from_a_sequence(cluster, caplog):
 def test_untested_major_version_uses_the_coordinator(cluster, open_direct, monkeypatch, caplog):
     with open_direct() as storage:
         assert eventually(lambda: storage.health().advice == ())
-    monkeypatch.setattr("mesh_storage._citus.direct_layout.TESTED_MAJOR_VERSIONS", ("12",))
+    monkeypatch.setattr("mesh_storage._features.citus.direct_layout.TESTED_MAJOR_VERSIONS", ("12",))
     with open_direct() as storage, sent_to(*cluster.workers) as statements:
         serve(storage, unique())
         health = storage.health()

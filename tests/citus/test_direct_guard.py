@@ -98,7 +98,7 @@ def keeping_old_shard(cluster, name, table):
 @pytest.mark.parametrize("removed", ["nothing", "guard"])
 @pytest.mark.parametrize("change", [move, split, drain])
 def test_write_with_a_stale_map_is_lost_only_without_the_guard(cluster, storage, monkeypatch, change, removed):
-    monkeypatch.setattr("mesh_storage.sync._citus.shards._MAX_AGE_S", math.inf)
+    monkeypatch.setattr("mesh_storage.sync._features.citus.shards._MAX_AGE_S", math.inf)
     node = unique()
     with editing_guard(cluster, REMOVALS[removed]), keeping_old_shard(cluster, node, "mesh_node_state"):
         wait_until_direct(cluster, lambda: storage.node_states.put(node, "before"))
@@ -109,7 +109,7 @@ def test_write_with_a_stale_map_is_lost_only_without_the_guard(cluster, storage,
 
 @pytest.mark.parametrize("change", [move, split])
 def test_queue_calls_with_a_stale_map_reach_the_new_shard(cluster, storage, monkeypatch, change):
-    monkeypatch.setattr("mesh_storage.sync._citus.shards._MAX_AGE_S", math.inf)
+    monkeypatch.setattr("mesh_storage.sync._features.citus.shards._MAX_AGE_S", math.inf)
     receiver = unique()
 
     def after_change(call):
@@ -175,7 +175,7 @@ def test_traffic_stays_correct_during_an_online_change(new_cluster, change):
 
 
 def test_row_that_the_client_assigns_to_the_wrong_shard_goes_through_the_coordinator(storage, monkeypatch):
-    monkeypatch.setattr("mesh_storage._citus.shard_map.hash_text", lambda _: 0)
+    monkeypatch.setattr("mesh_storage._features.citus.shard_map.hash_text", lambda _: 0)
     nodes = [unique() for _ in range(20)]
     for node in nodes:
         storage.node_states.put(node, 1)
@@ -220,7 +220,7 @@ def test_internal_error_of_the_guard_leads_to_the_coordinator(cluster, storage):
 @pytest.mark.parametrize("is_cleared", [True, False])
 def test_worker_without_synchronized_metadata_is_not_used_directly(cluster, storage, monkeypatch, is_cleared):
     # Citus tells a worker nothing if it keeps its metadata, so the client learns of that only with its next map.
-    monkeypatch.setattr("mesh_storage.sync._citus.shards._MAX_AGE_S", math.inf if is_cleared else 0)
+    monkeypatch.setattr("mesh_storage.sync._features.citus.shards._MAX_AGE_S", math.inf if is_cleared else 0)
     node = unique()
     _, worker, _ = locate(cluster, node, "mesh_node_state")
     wait_until_direct(cluster, lambda: storage.node_states.put(node, "before"))

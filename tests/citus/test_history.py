@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import _maintenance as maintenance_sql
+from mesh_storage._features import maintenance as maintenance_sql
 from tests.citus.cluster import message, sql, unique
 from tests.support import batches
 from tests.support.helpers import opened

@@ -15,7 +15,7 @@ import sqlalchemy
 
 from mesh_storage import MeshStorage, MeshStorageError, asgi
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.aio._queue.long_polls import release
+from mesh_storage.aio._features.queue.long_polls import release
 from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, started
 from tests.support.helpers import at_once, executed, message, occupied, opened, trigger

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from mesh_storage import ClosedError, InvalidInputError, MeshStorage, MeshStorageError, UnavailableError
-from mesh_storage._queue.due_polls import compute_checksum
+from mesh_storage._features.queue.due_polls import compute_checksum
 from tests.support import both_apis, reusable_database
 from tests.support.batches import started, waiting_calls
 from tests.support.both_apis import without_pooler

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh_storage import InvalidInputError, partition
-from mesh_storage._citus.shard_map import Placement, hash_text
+from mesh_storage._features.citus.shard_map import Placement, hash_text
 
 
 def test_hash_equals_the_hash_of_the_server(raw):

@@ -143,7 +143,7 @@ def test_waiting_calls_let_other_tasks_run_after_a_shutdown(mesh_storage_url, is
 
 def test_subscription_claims_again_after_a_wait_ended_before_the_shared_query(mesh_storage_url, monkeypatch):
     monkeypatch.setattr("mesh_storage.aio._direct.proxy._IDLE_S", -1)
-    monkeypatch.setattr("mesh_storage.aio._queue.delivery_poller.AsyncDeliveryPoller._wake", AsyncMock())
+    monkeypatch.setattr("mesh_storage.aio._features.queue.delivery_poller.AsyncDeliveryPoller._wake", AsyncMock())
 
     async def receive():
         async with AsyncMeshStorage.open(mesh_storage_url) as storage:

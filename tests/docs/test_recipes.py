@@ -63,7 +63,7 @@ def test_recipes_add_a_column_and_a_watched_aggregate(tmp_path):
 
     add_revision(1)
     insert("models/infrastructure.py", indent(next(blocks), "    "), before='    node_id = synonym("id")')
-    insert("_nodes/filters.py", indent(next(blocks), "    "), before="    lost: bool")
+    insert("_features/nodes/filters.py", indent(next(blocks), "    "), before="    lost: bool")
     revision = add_revision(2)
     insert("models/infrastructure.py", next(blocks), before="")
     insert("models/aggregates.py", next(blocks).replace("0040", revision), before=")")

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from mesh_storage import Message
-from mesh_storage._queue.types import encode_receipt
+from mesh_storage._features.queue.types import encode_receipt
 from tests.docs.conftest import DEVICES, run
 from tests.docs.test_documents import RUNNABLE
 from tests.examples.documented_services import COMMANDS, OPERATOR, enroll, save_programs, serving

@@ -2,9 +2,9 @@
 
 from datetime import UTC, datetime, timedelta
 
-from mesh_storage._queue.due_polls import HINT, POLL, PROBE
-from mesh_storage._queue.handlers import ConsumeOptions
-from mesh_storage.sync._queue.consumer_queue import ConsumerQueue
+from mesh_storage._features.queue.due_polls import HINT, POLL, PROBE
+from mesh_storage._features.queue.handlers import ConsumeOptions
+from mesh_storage.sync._features.queue.consumer_queue import ConsumerQueue
 from tests.history.background import ITEMS
 from tests.history.case import Case
 from tests.history.cases_messages import LEASES, LOOKAHEAD

@@ -2,9 +2,9 @@
 
 from typing import get_args
 
+from mesh_storage._features.queue.sql.claim import AHEAD
+from mesh_storage._features.queue.types import State
 from mesh_storage._postgres.statement import Statement
-from mesh_storage._queue.sql.claim import AHEAD
-from mesh_storage._queue.types import State
 from tests.history.background import ITEMS
 from tests.history.case import Case, make_cursor, make_message, page_twice, read_two_batches
 from tests.support.helpers import at_second

@@ -13,8 +13,8 @@ from contextlib import ExitStack
 import pytest
 
 from mesh_storage import MeshStorageError
+from mesh_storage._features.queue import scan_hints
 from mesh_storage._postgres.adapters import prepared
-from mesh_storage._queue import scan_hints
 from tests.history import skewed
 from tests.history.budget import SIZES, find_excess
 from tests.history.cases import CASES

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from mesh_storage import _maintenance as maintenance_sql
+from mesh_storage._features import maintenance as maintenance_sql
 from tests.support.helpers import at_second, ids, listening, message
 
 pytestmark = pytest.mark.one_server  # A distributed database has no broadcasts.

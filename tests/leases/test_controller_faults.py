@@ -180,7 +180,7 @@ def test_watches_continue_after_their_connections_have_gone_silent(open_storage,
 @pytest.mark.timing
 def test_stop_ends_a_watch_whose_query_waits(open_storage, mesh_storage_url, raw, monkeypatch, caplog):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}._changes.watch._SHORTEST_TIMEOUT_S", HOUR)
+        monkeypatch.setattr(f"mesh_storage.{api}._features.changes.watch._SHORTEST_TIMEOUT_S", HOUR)
     stop = threading.Event()
     with open_storage(mesh_storage_url, lock_timeout=0) as storage, ThreadPoolExecutor(1) as threads, raw.transaction():
         raw.execute("LOCK mesh_state")

@@ -22,7 +22,7 @@ from mesh_storage import (
     SerializationError,
     UnavailableError,
 )
-from mesh_storage._kv.timing import HELD_LEASES, get_held_leases
+from mesh_storage._features.kv.timing import HELD_LEASES, get_held_leases
 from mesh_storage.aio import AsyncMeshStorage
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import unwrapped, without_pooler

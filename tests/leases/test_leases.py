@@ -14,8 +14,8 @@ import psycopg
 import pytest
 
 from mesh_storage import ClosedError, ConflictError, MeshStorage, StorageTimeoutError
-from mesh_storage._kv import timing
-from mesh_storage._kv.timing import LeaseTerm
+from mesh_storage._features.kv import timing
+from mesh_storage._features.kv.timing import LeaseTerm
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import HOUR, Raw, executed, logged

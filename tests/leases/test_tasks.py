@@ -11,7 +11,7 @@ from itertools import pairwise
 
 import pytest
 
-from mesh_storage._kv.timing import LEASE_PREFIX, SCHEDULE_PREFIX, UPTIME_PREFIX, TaskSchedule
+from mesh_storage._features.kv.timing import LEASE_PREFIX, SCHEDULE_PREFIX, UPTIME_PREFIX, TaskSchedule
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.cli import main
 from tests.support.both_apis import unwrapped, without_pooler

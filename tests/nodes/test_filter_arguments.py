@@ -7,7 +7,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from mesh_storage import ConflictError, InvalidInputError, Mesh, Node, NodeFilters, NodeRepository, NotFoundError
-from mesh_storage._nodes.listing import COLUMN_FILTERS
+from mesh_storage._features.nodes.listing import COLUMN_FILTERS
 from tests.support import kept_storage
 from tests.support.repository_calls import id_of
 
@@ -32,7 +32,7 @@ SELECTING = [
 
 def test_every_filter_is_implemented():
     assert NodeFilters.__annotations__.keys() <= {*FILTERS, *COLUMN_FILTERS}, (
-        "name the filter after an attribute of Node, or implement it in mesh_storage/_nodes/listing.py and add it here"
+        "name the filter after an attribute of Node, or implement it in _features/nodes/listing.py and add it here"
     )
 
 

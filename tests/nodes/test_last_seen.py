@@ -11,8 +11,8 @@ import pytest
 from sqlalchemy import Engine, event, make_url, orm, text
 
 from mesh_storage import MeshStorage, Node
-from mesh_storage._nodes import last_seen
-from mesh_storage._nodes.listing import LastSeenListing
+from mesh_storage._features.nodes import last_seen
+from mesh_storage._features.nodes.listing import LastSeenListing
 from tests.support.both_apis import opener
 from tests.support.helpers import ids, listed, listening
 from tests.support.repository_calls import id_of

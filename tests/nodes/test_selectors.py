@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from sqlalchemy.orm import joinedload
 
 from mesh_storage import InvalidInputError, MeshStorage, Node
-from mesh_storage._nodes.selectors import Requirement, parse_selector
+from mesh_storage._features.nodes.selectors import Requirement, parse_selector
 from mesh_storage.testing import Databases
 from tests.support.both_apis import opener
 from tests.support.helpers import refused

@@ -11,8 +11,8 @@ import pytest
 import sqlalchemy as sa
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, SerializationError, UnitOfWork
-from mesh_storage.aio._leases import tasks as async_tasks
-from mesh_storage.sync._leases import tasks
+from mesh_storage.aio._features.leases import tasks as async_tasks
+from mesh_storage.sync._features.leases import tasks
 from tests.postgres.conftest import Admin, setting
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer

@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from sqlalchemy import text
 
 from mesh_storage import AlreadyExistsError, ConflictError, Delivery, MeshStorage, Message, NotFoundError
-from mesh_storage._queue.types import State
+from mesh_storage._features.queue.types import State
 from tests.support.helpers import HOUR, at_second
 from tests.support.state_machines import run_state_machine_as_test
 

@@ -10,8 +10,8 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import AlreadyExistsError, ConflictError, MeshStorage, UnitOfWork
-from mesh_storage._queue import scan_hints
-from mesh_storage._queue.scan_hints import BEGINNING, DuePosition, LowWaterMarks
+from mesh_storage._features.queue import scan_hints
+from mesh_storage._features.queue.scan_hints import BEGINNING, DuePosition, LowWaterMarks
 from tests.support import sync_api
 from tests.support.helpers import Raw, claim, message, send, take
 from tests.support.keyed_repositories import entries_read

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 import pytest
 
 from mesh_storage import InvalidInputError
+from mesh_storage._features.queue import scan_hints
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.statement import Statement
-from mesh_storage._queue import scan_hints
 from tests.support import both_apis
 from tests.support.helpers import message, refused
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, UnitOfWork
-from mesh_storage._queue import types
+from mesh_storage._features.queue import types
 from tests.support import both_apis, races
 from tests.support.helpers import EMPTY, HOUR, Raw, at_once, backlog, claim, ids, message, pages, send, settle
 from tests.support.processes import eventually

@@ -78,7 +78,7 @@ def test_send_wakes_a_consumer(open_storage, url, sender, method, concurrency):
 @pytest.mark.parametrize("method", ["claim", "subscribe"])
 def test_send_wakes_a_long_poll(open_storage, url, sender, raw, monkeypatch, method):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}._queue.poll_schedule.INTERVAL_S", RARELY)
+        monkeypatch.setattr(f"mesh_storage.{api}._features.queue.poll_schedule.INTERVAL_S", RARELY)
     received = queue.Queue()
 
     def poll():

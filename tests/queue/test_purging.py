@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, MeshStorageError, Message
-from mesh_storage import _maintenance as maintenance_sql
-from mesh_storage._queue import scan_hints
+from mesh_storage._features import maintenance as maintenance_sql
+from mesh_storage._features.queue import scan_hints
 from mesh_storage.testing import Databases
 from tests.support import sync_api
 from tests.support.helpers import at_second, undone

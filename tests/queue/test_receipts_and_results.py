@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
-from mesh_storage._queue.types import decode_receipt, encode_receipt
+from mesh_storage._features.queue.types import decode_receipt, encode_receipt
 from tests.support import both_apis
 from tests.support.helpers import (
     EMPTY,

@@ -9,8 +9,8 @@ from sqlalchemy import make_url
 
 from mesh_storage import ClosedError, ConflictError, InvalidInputError, MeshStorage, Message
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.aio._queue import result_poller as aio_poller
-from mesh_storage.sync._queue import result_poller as sync_poller
+from mesh_storage.aio._features.queue import result_poller as aio_poller
+from mesh_storage.sync._features.queue import result_poller as sync_poller
 from tests.support import both_apis, notifications
 from tests.support.both_apis import unwrapped
 from tests.support.notifications import wait_until_asleep

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, InvalidInputError, LogEntry, MeshStorage, NotFoundError, UnitOfWork
-from mesh_storage._raft import sql as raft_sql
+from mesh_storage._features.raft import sql as raft_sql
 from tests.support import reusable_database, sync_api
 from tests.support.helpers import LAST
 

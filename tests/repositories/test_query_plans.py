@@ -12,8 +12,8 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 from mesh_storage import Delivery, MeshStorage, Message, UnitOfWork
+from mesh_storage._features.queue.sql.claim import MESSAGES
 from mesh_storage._postgres.adapters.prepared import Prepared
-from mesh_storage._queue.sql.claim import MESSAGES
 from mesh_storage._util import clock
 from mesh_storage.testing import Databases
 from tests.support.processes import eventually

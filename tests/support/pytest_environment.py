@@ -12,8 +12,8 @@ from contextlib import suppress
 import hypothesis
 import pytest
 
+from mesh_storage._features.queue import scan_hints
 from mesh_storage._postgres.connect import libpq_env
-from mesh_storage._queue import scan_hints
 from tests.support.state_machines import SEED
 
 LONGEST_TMPDIR = 30

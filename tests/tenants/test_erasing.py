@@ -2,7 +2,8 @@
 
 import pytest
 
-from mesh_storage import ConfigurationError, ConflictError, MeshStorageError, MissingReferenceError, _erasing
+from mesh_storage import ConfigurationError, ConflictError, MeshStorageError, MissingReferenceError
+from mesh_storage._features import erasing
 from tests.support.helpers import listening, opened, refused, trigger
 from tests.support.schema_helpers import execute, rows
 from tests.tenants.conftest import RECIPES, acting_as
@@ -46,8 +47,8 @@ def eraser(request, url, service):
 
 @pytest.fixture
 def small_batches(monkeypatch):
-    monkeypatch.setattr(_erasing, "BATCH_SIZE", 10)
-    monkeypatch.setattr(_erasing, "SCAN_SIZE", 30)
+    monkeypatch.setattr(erasing, "BATCH_SIZE", 10)
+    monkeypatch.setattr(erasing, "SCAN_SIZE", 30)
 
 
 @pytest.mark.parametrize("setup", SETUPS)

@@ -82,8 +82,8 @@ def test_sending_hidden_id_names_row_level_security(storage):
 
 @pytest.mark.parametrize("policy_on_deliveries", ["DISABLE", "ENABLE"])
 def test_slow_scan_does_not_move_low_water_mark_past_another_tenant(storage, raw, monkeypatch, policy_on_deliveries):
-    monkeypatch.setattr("mesh_storage._queue.scan_hints.LONG_S", 0)
-    monkeypatch.setattr("mesh_storage._queue.scan_hints._PAUSE", 10**6)
+    monkeypatch.setattr("mesh_storage._features.queue.scan_hints.LONG_S", 0)
+    monkeypatch.setattr("mesh_storage._features.queue.scan_hints._PAUSE", 10**6)
     raw.execute(f"ALTER TABLE mesh_deliveries {policy_on_deliveries} ROW LEVEL SECURITY")
     send(storage, "red")
     with acting_as("blue"):

@@ -221,7 +221,7 @@ def test_listener_can_select_a_schema_per_tenant(open_storage, mesh_storage_url,
 
 
 def test_slow_claim_of_a_session_tenant_does_not_hide_deliveries_from_the_next(open_storage, tenant_url, monkeypatch):
-    monkeypatch.setattr("mesh_storage._queue.scan_hints.LONG_S", 0)
+    monkeypatch.setattr("mesh_storage._features.queue.scan_hints.LONG_S", 0)
     with open_storage(tenant_url) as storage, storage.begin() as uow:
         uow.session.execute(text("SET LOCAL app.tenant = 'red'"))
         send(uow, "red")

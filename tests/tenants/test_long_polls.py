@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import make_url, text
 
 from mesh_storage import ConfigurationError, Message, UnavailableError, backup, schema
-from mesh_storage._queue.due_polls import compute_checksum
+from mesh_storage._features.queue.due_polls import compute_checksum
 from tests.support import batches
 from tests.support.helpers import ids, listening, logged
 from tests.support.tcp_proxy import relayed
@@ -97,7 +97,7 @@ def test_calls_that_the_shared_query_cannot_see_share_a_budget(storage, tenant_u
 
 
 def test_call_whose_turn_never_comes_looks_before_it_ends(storage, raw, monkeypatch):
-    monkeypatch.setattr("mesh_storage._queue.due_polls._TURNS", 0)
+    monkeypatch.setattr("mesh_storage._features.queue.due_polls._TURNS", 0)
     raw.execute("DROP FUNCTION mesh_delivery_hint")
     send(storage, "red", delay=0.2)
     assert ids(poll(storage, "red", wait=0.4)()) == ["red/gw"]
@@ -107,7 +107,7 @@ def test_call_whose_turn_never_comes_looks_before_it_ends(storage, raw, monkeypa
 @pytest.mark.parametrize("crowd", [100, -1], ids=["idle", "crowded"])
 def test_tenant_with_its_own_schema_gets_its_message(open_storage, mesh_storage_url, raw, monkeypatch, crowd):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}._queue.delivery_poller._CROWD", crowd)
+        monkeypatch.setattr(f"mesh_storage.{api}._features.queue.delivery_poller._CROWD", crowd)
     raw.execute("CREATE SCHEMA red")
     for table in ("mesh_messages", "mesh_deliveries"):
         raw.execute(f"CREATE TABLE red.{table} (LIKE {table} INCLUDING ALL)")

@@ -27,7 +27,7 @@ from mesh_storage import (
     UnavailableError,
     UnitOfWork,
 )
-from mesh_storage._changes import spool
+from mesh_storage._features.changes import spool
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open, opener, unwrapped, without_pooler
 from tests.support.helpers import (

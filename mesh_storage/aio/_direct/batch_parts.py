@@ -6,7 +6,7 @@ No statement serves two tenants, so their isolation rests on the policies alone.
 from collections import Counter
 from typing import Any, NamedTuple
 
-from mesh_storage._batching import BatchStatement, Operation
+from mesh_storage._features.batching import BatchStatement, Operation
 from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.transaction.tenants import NO_TENANT
 from mesh_storage.aio._direct.call import AsyncCall, Outcome

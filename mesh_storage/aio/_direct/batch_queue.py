@@ -10,13 +10,13 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from functools import partial
 
-from mesh_storage._batching import Operation
+from mesh_storage._features.batching import Operation
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._util.clock import now
-from mesh_storage.aio._citus.worker_pools import AsyncWorkerRoute
 from mesh_storage.aio._concurrency.primitives import start_detached
 from mesh_storage.aio._direct.batch_sender import AsyncBatchSender
 from mesh_storage.aio._direct.call import AsyncCall, AsyncInFlight, AsyncKeyOrder, Outcome
+from mesh_storage.aio._features.citus.worker_pools import AsyncWorkerRoute
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.errors import Committed, UnavailableError
 

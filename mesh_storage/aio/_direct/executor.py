@@ -10,7 +10,8 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from mesh_storage._call_modes import CallMode
-from mesh_storage._citus.shard_map import ShardMap
+from mesh_storage._features.citus.shard_map import ShardMap
+from mesh_storage._features.queue.types import Delivery, decode_receipt
 from mesh_storage._postgres.blocking.engine import connect_for_notifications
 from mesh_storage._postgres.connect.client_timeouts import check_open
 from mesh_storage._postgres.notifier import Notifier
@@ -18,22 +19,21 @@ from mesh_storage._postgres.replication import ReplicaRequirements
 from mesh_storage._postgres.transaction.error_mapping import with_outcome
 from mesh_storage._postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage._postgres.transaction.retry import Retry
-from mesh_storage._queue.types import Delivery, decode_receipt
 from mesh_storage._util.arguments import YEAR_S, Duration, check_seconds
 from mesh_storage._util.callers import OPEN_UNIT
 from mesh_storage._util.clock import now
-from mesh_storage.aio._citus.shards import load_shard_map
-from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools, AsyncWorkerSlots, count_slots
 from mesh_storage.aio._direct.batcher import AsyncBatcher
 from mesh_storage.aio._direct.call import AsyncCall, AsyncInFlight, MethodCall
-from mesh_storage.aio._leases.lease import AsyncLease
+from mesh_storage.aio._features.citus.shards import load_shard_map
+from mesh_storage.aio._features.citus.worker_pools import AsyncWorkerPools, AsyncWorkerSlots, count_slots
+from mesh_storage.aio._features.leases.lease import AsyncLease
+from mesh_storage.aio._features.queue.delivery_poller import AsyncDeliveryPoller
+from mesh_storage.aio._features.queue.result_poller import AsyncResultPoller
 from mesh_storage.aio._postgres.checkout import NO_CONNECTION
 from mesh_storage.aio._postgres.connection_limit import AsyncFairSemaphore
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.replicas import AsyncReplicaReader, AsyncReplicas
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.aio._queue.delivery_poller import AsyncDeliveryPoller
-from mesh_storage.aio._queue.result_poller import AsyncResultPoller
 from mesh_storage.aio._unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError

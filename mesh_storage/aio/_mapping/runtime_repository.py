@@ -11,8 +11,8 @@ from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS, Page, Position, StreamCursor, decode, encode
 from mesh_storage._mapping.table_sql import TableStatements
 from mesh_storage._postgres.statement import Row, Statement, StatementVariants
-from mesh_storage.aio._citus.shards import is_single_server
-from mesh_storage.aio._citus.writers import AsyncCitusWriter, AsyncServerWriter, AsyncWriter
+from mesh_storage.aio._features.citus.shards import is_single_server
+from mesh_storage.aio._features.citus.writers import AsyncCitusWriter, AsyncServerWriter, AsyncWriter
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models.base import Base

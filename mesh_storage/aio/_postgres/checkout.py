@@ -16,8 +16,8 @@ import sqlalchemy
 from sqlalchemy.exc import SQLAlchemyError
 
 from mesh_storage._adapters.sqlalchemy.listeners import Listeners, ListenerTracker
-from mesh_storage._citus.shard_map import ShardMap
-from mesh_storage._citus.worker_calls import NumberReserve
+from mesh_storage._features.citus.shard_map import ShardMap
+from mesh_storage._features.citus.worker_calls import NumberReserve
 from mesh_storage._mapping.session.interface import TransactionSession
 from mesh_storage._mapping.session.session_class import SessionFactory
 from mesh_storage._postgres.channels import NO_CHANNELS
@@ -33,8 +33,8 @@ from mesh_storage._postgres.transaction.options import Fence, TransactionOptions
 from mesh_storage._postgres.transaction.states import AUTOCOMMIT, PIPELINED, WITH_CHECKOUT, WITH_EVENTS, BeginMode
 from mesh_storage._postgres.transaction.tenants import Tenant
 from mesh_storage._util.clock import now
-from mesh_storage.aio._citus.worker_monitor import AsyncWorkerMonitor
 from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
+from mesh_storage.aio._features.citus.worker_monitor import AsyncWorkerMonitor
 from mesh_storage.aio._postgres.connection import AsyncServerConnection
 from mesh_storage.aio._postgres.deadline_connection import IDLE, LOST
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, UnavailableError

@@ -1,23 +1,23 @@
 """Delete runtime rows that are no longer needed: expired rows, rows past their retention, and those of deleted nodes.
 
-`aio/_maintenance.py` repeats the steps of maintenance.
+`aio/_features/maintenance.py` repeats the steps of maintenance.
 """
 
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
-from mesh_storage import _maintenance as maintenance_sql
-from mesh_storage._maintenance import Maintained
-from mesh_storage._nodes import sql as nodes_sql
-from mesh_storage._nodes.sql import CascadeLocks
+from mesh_storage._features import maintenance as maintenance_sql
+from mesh_storage._features.maintenance import Maintained
+from mesh_storage._features.nodes import sql as nodes_sql
+from mesh_storage._features.nodes.sql import CascadeLocks
+from mesh_storage._features.queue.scan_hints import FIRST, MessagePosition, purge_progress
+from mesh_storage._features.queue.sql import delete as delete_sql
+from mesh_storage._features.queue.sql import outcomes
+from mesh_storage._features.queue.sql.delete import PURGE
+from mesh_storage._features.raft import sql as raft_sql
 from mesh_storage._postgres.statement import IDENTITIES, Row
-from mesh_storage._queue.scan_hints import FIRST, MessagePosition, purge_progress
-from mesh_storage._queue.sql import delete as delete_sql
-from mesh_storage._queue.sql import outcomes
-from mesh_storage._queue.sql.delete import PURGE
-from mesh_storage._raft import sql as raft_sql
-from mesh_storage.aio._queue.claims import AsyncDeliveryClaims
+from mesh_storage.aio._features.queue.claims import AsyncDeliveryClaims
 from mesh_storage.aio.repositories.changes import fit_to_role
 
 

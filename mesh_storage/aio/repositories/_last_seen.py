@@ -4,10 +4,10 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import Any
 
+from mesh_storage._features.nodes import last_seen
+from mesh_storage._features.nodes.last_seen import Crowd, Outlook, Window
+from mesh_storage._features.nodes.listing import LastSeenListing
 from mesh_storage._mapping.pagination import KeysetPosition
-from mesh_storage._nodes import last_seen
-from mesh_storage._nodes.last_seen import Crowd, Outlook, Window
-from mesh_storage._nodes.listing import LastSeenListing
 from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.timestamps import MAX_TIME, MIN_TIME
 from mesh_storage.aio._mapping.pager import AsyncPager

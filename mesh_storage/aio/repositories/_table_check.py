@@ -4,10 +4,10 @@ from collections.abc import Awaitable, Callable
 
 from psycopg.sql import Identifier
 
-from mesh_storage._changes import table_checks
-from mesh_storage._changes.cursor import Cursor
-from mesh_storage._changes.table_checks import Doubt, select_older_row, select_unlogged_row
-from mesh_storage._changes.table_states import Description
+from mesh_storage._features.changes import table_checks
+from mesh_storage._features.changes.cursor import Cursor
+from mesh_storage._features.changes.table_checks import Doubt, select_older_row, select_unlogged_row
+from mesh_storage._features.changes.table_states import Description
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 
 

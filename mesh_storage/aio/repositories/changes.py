@@ -4,14 +4,14 @@ from collections.abc import Iterable
 from functools import partial
 
 from mesh_storage._call_modes import reads
-from mesh_storage._changes.cursor import CURSOR, Cursor, cursor_of, decode, find_earliest, omit_xmin
-from mesh_storage._changes.spool import Spool
-from mesh_storage._changes.sql import LARGEST_WHOLE, PART_SIZE, ChangeQuery, VisibleKeys, query_of, split_names
-from mesh_storage._changes.table_states import create_changed_error
-from mesh_storage._changes.tables import LOOK_UP, service_tables
-from mesh_storage._changes.types import WATCHABLE, Batch, Watchable
-from mesh_storage._kv.sql import key_range
-from mesh_storage._kv.timing import RESERVED_PREFIX
+from mesh_storage._features.changes.cursor import CURSOR, Cursor, cursor_of, decode, find_earliest, omit_xmin
+from mesh_storage._features.changes.spool import Spool
+from mesh_storage._features.changes.sql import LARGEST_WHOLE, PART_SIZE, ChangeQuery, VisibleKeys, query_of, split_names
+from mesh_storage._features.changes.table_states import create_changed_error
+from mesh_storage._features.changes.tables import LOOK_UP, service_tables
+from mesh_storage._features.changes.types import WATCHABLE, Batch, Watchable
+from mesh_storage._features.kv.sql import key_range
+from mesh_storage._features.kv.timing import RESERVED_PREFIX
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories._table_check import AsyncTableCheck

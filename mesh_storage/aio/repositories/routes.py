@@ -6,11 +6,11 @@ from typing import Any
 import sqlalchemy as sa
 
 from mesh_storage._call_modes import reads
+from mesh_storage._features.nodes.filters import ROUTES, RouteDirection, build_route_conditions, check_direction
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.criteria_cache import Query
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.pagination import Listing
-from mesh_storage._nodes.filters import ROUTES, RouteDirection, build_route_conditions, check_direction
 from mesh_storage.aio.repositories.model import AsyncModelRepository
 from mesh_storage.models.infrastructure import RouteT
 

@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 
 from mesh_storage._call_modes import autocommits, reads
-from mesh_storage._kv.sql import ROUTING_TABLE, key_range
+from mesh_storage._features.kv.sql import ROUTING_TABLE, key_range
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import values_by_key
 from mesh_storage._postgres.statement import Plan, Statement, split_arrays
-from mesh_storage.aio._kv import AsyncVersionedRepository
+from mesh_storage.aio._features.kv import AsyncVersionedRepository
 from mesh_storage.aio._postgres.pipelines import fetch_in_parts
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.models import JSON, RoutingEntry

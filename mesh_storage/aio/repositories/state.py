@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 
 from mesh_storage._call_modes import autocommits, locks
-from mesh_storage._kv.sql import STATE
+from mesh_storage._features.kv.sql import STATE
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.statement import Statement
 from mesh_storage._util.arguments import Duration
-from mesh_storage.aio._kv import AsyncExpiringRepository
+from mesh_storage.aio._features.kv import AsyncExpiringRepository
 from mesh_storage.models import StateEntry
 
 _IDLE = "idle_in_transaction_session_timeout"

@@ -4,7 +4,7 @@ import argparse
 from datetime import UTC, datetime, timedelta
 
 from mesh_storage import ConflictError, MeshStorage, NotFoundError, StateEntry
-from mesh_storage._kv.timing import LEASE_PREFIX, SCHEDULE_PREFIX, TaskSchedule
+from mesh_storage._features.kv.timing import LEASE_PREFIX, SCHEDULE_PREFIX, TaskSchedule
 from mesh_storage.cli.data.display import Item, listing, warn
 from mesh_storage.cli.output import Answer, Exit
 

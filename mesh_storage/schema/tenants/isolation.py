@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
-from mesh_storage._changes.types import select_table_oid
-from mesh_storage._kv.sql import IS_LEASE
-from mesh_storage._kv.timing import RESERVED_PREFIX
+from mesh_storage._features.changes.types import select_table_oid
+from mesh_storage._features.kv.sql import IS_LEASE
+from mesh_storage._features.kv.timing import RESERVED_PREFIX
 from mesh_storage._postgres.transaction.tenants import SERVICE_NAME, UNSELECTED, TenantName, to_tenant_name
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.table_names import TABLES

@@ -11,7 +11,7 @@ wrong type. A change log entry with an OID but no signature means that any row m
 written when the table is truncated, or when its triggers are replaced or removed.
 """
 
-from mesh_storage._changes.types import (
+from mesh_storage._features.changes.types import (
     OF_PARTITIONS,
     REPOSITORIES,
     ROWS,

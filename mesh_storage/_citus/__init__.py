@@ -1,1 +1,0 @@
-"""Where a Citus cluster stores each row, and how to reach one worker. The I/O is in `aio/_citus/`."""

@@ -1,4 +1,0 @@
-"""The message queue: its types, SQL and batching.
-
-Its I/O is in `aio/_queue/` and `aio/repositories/messages.py`.
-"""

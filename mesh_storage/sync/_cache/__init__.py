@@ -1,1 +1,0 @@
-"""The sync version of `aio/_cache/`, generated from that package."""

@@ -1,1 +1,0 @@
-"""The sync version of `aio/_changes/`, generated from that package."""

@@ -1,1 +1,0 @@
-"""The sync version of `aio/_citus/`, generated from that package."""

@@ -1,0 +1,1 @@
+"""The sync version of `aio/_features/`, generated from that package."""

@@ -1,0 +1,1 @@
+"""The sync version of `aio/_features/cache/`, generated from that package."""

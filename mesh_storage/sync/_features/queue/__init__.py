@@ -1,0 +1,1 @@
+"""The sync version of `aio/_features/queue/`, generated from that package."""

@@ -1,1 +1,0 @@
-"""The sync version of `aio/_leases/`, generated from that package."""

@@ -1,1 +1,0 @@
-"""The sync version of `aio/_queue/`, generated from that package."""
