@@ -13,7 +13,7 @@ OWNERS = {
     "_postgres.transaction.commits": "Commits",
     "_postgres.transaction.notifications": "PendingNotifications",
     "_postgres.transaction.savepoints": "OpenSavepoints",
-    "_mapping.caller_objects": "CallerObjects",
+    "_mapping.outside_objects.caller_objects": "CallerObjects",
 }
 OTHER_CLASSES = {
     "call.retry",

@@ -16,8 +16,8 @@ from sqlalchemy.exc import DBAPIError
 
 from mesh_storage._mapping.allowlist import has_insert_listener
 from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.column_values import REPEATED_KEY, preparer_of
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._mapping.write_values import REPEATED_KEY, preparer_of
 from mesh_storage._postgres.error_translation import QUOTED, get_table_and_constraint
 from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorageError
 from mesh_storage.models.constraints import find_constraint_columns

@@ -15,9 +15,9 @@ from sqlalchemy.sql import operators
 
 from mesh_storage._adapters.sqlalchemy import dialect
 from mesh_storage._mapping.column_codecs import internal, stored_type
+from mesh_storage._mapping.column_values import preparer_of
 from mesh_storage._mapping.criteria_cache import Bound
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres.query_plans import look_up
 from mesh_storage._postgres.statement import IDENTITIES, Plan, Row
 from mesh_storage.errors import InvalidInputError

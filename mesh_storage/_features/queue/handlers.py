@@ -9,8 +9,8 @@ from weakref import WeakKeyDictionary
 
 from mesh_storage._features.queue.types import MAX_ATTEMPTS, CheckedReceivers, Delivery, check_receivers, get_message_id
 from mesh_storage._mapping import validation
+from mesh_storage._mapping.outside_objects.retried_values import RetriedValues
 from mesh_storage._mapping.pagination import MAX_ROWS
-from mesh_storage._mapping.retried_values import RetriedValues
 from mesh_storage._util.arguments import CENTURY_S, MAX_POLL_S, Duration, check_duration, check_seconds
 from mesh_storage._util.tracebacks import find_raise_location
 from mesh_storage.errors import InvalidInputError

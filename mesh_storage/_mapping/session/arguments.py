@@ -10,16 +10,16 @@ from sqlalchemy.orm.attributes import instance_state
 from mesh_storage._adapters.sqlalchemy import originals_of, parents_of
 from mesh_storage._adapters.sqlalchemy.object_copies import copy_objects
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange
-from mesh_storage._mapping.caller_objects import CallerObjects
-from mesh_storage._mapping.detached_objects import ARGUMENT
+from mesh_storage._mapping.column_values import preparer_of
 from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.outside_objects.caller_objects import CallerObjects
+from mesh_storage._mapping.outside_objects.detached_objects import ARGUMENT
 from mesh_storage._mapping.related_objects import LoadedRelationships
-from mesh_storage._mapping.session import writing
+from mesh_storage._mapping.session import attaching
 from mesh_storage._mapping.session.load_filters import copy_filters
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.session.shared_values import copy_shared_documents
 from mesh_storage._mapping.session.stale_versions import name_version
-from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage.models.base import OMITTED, READER
 from mesh_storage.models.labels import copy_assigned_labels
 
@@ -35,7 +35,7 @@ class Arguments:
         self._session = session
         self._objects = objects
         self._roots = {*map(instance_state, entities)}
-        reachable = writing.traverse(session, [*map(instance_state, entities)])
+        reachable = attaching.traverse(session, [*map(instance_state, entities)])
         self._outside = {state: changes for state, changes in reachable.items() if state.session is not session}
         """The objects to copy, each with its loaded or changed relationships."""
         self.doubtful = list_doubtful(objects, outdated, self._outside)
@@ -43,12 +43,12 @@ class Arguments:
         for state in self._outside:
             objects.scopes.admit(state)
             objects.watch_detached(state, ARGUMENT)
-        self._are_related = writing.has_relationships(self._outside)
+        self._are_related = attaching.has_relationships(self._outside)
         if self._are_related:
             for state in self._roots.intersection(self._outside):
-                writing.unload_former_children(state)
+                attaching.unload_former_children(state)
             for state in self._outside:
-                writing.settle_backrefs(state)
+                attaching.settle_backrefs(state)
         self._copies = copy_objects(self._outside)
         for state, copied in self._copies.items():
             copy_filters(state, instance_state(copied))
@@ -76,7 +76,7 @@ class Arguments:
             key = instance_state(self._copies[state]).key
             own = None if key is None else session.identity_map.get(cast("Any", key))
             if own is not None:
-                writing.show_stored(state.obj(), own)
+                attaching.show_stored(state.obj(), own)
             self._settle_relationships(state, own)
         for loaded in related:
             for link in loaded.find_untrue():

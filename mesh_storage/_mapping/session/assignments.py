@@ -19,9 +19,9 @@ from mesh_storage._adapters.sqlalchemy import attach_alone, expunge_alone, origi
 from mesh_storage._adapters.sqlalchemy.flush import get_new
 from mesh_storage._adapters.sqlalchemy.mutable import wrap_values
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, State, fire_set
+from mesh_storage._mapping.column_values import find_differences, preparer_of
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.mutation_tracking import copy_unchecked, is_own
-from mesh_storage._mapping.write_values import find_differences, preparer_of
 
 
 class Assignments(NamedTuple):

@@ -11,10 +11,10 @@ from sqlalchemy.sql import visitors
 from mesh_storage._adapters.sqlalchemy import events_of
 from mesh_storage._adapters.sqlalchemy.object_state import is_query
 from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.column_values import preparer_of
 from mesh_storage._mapping.criteria_cache import Expressions
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.session.reader import fetch_unique, load_all_columns
-from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import LABELS
 from mesh_storage.models.labels import has_library_labels

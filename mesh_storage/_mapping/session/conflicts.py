@@ -19,14 +19,14 @@ from mesh_storage._adapters.sqlalchemy import originals_of, parents_of
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange
 from mesh_storage._mapping import mutation_tracking
 from mesh_storage._mapping.column_codecs import is_sql, stored_type
+from mesh_storage._mapping.column_values import find_differences, preparer_of
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.related_objects import Loaded, find_links, find_orphans, is_joined, list_cascade
-from mesh_storage._mapping.session import writing
+from mesh_storage._mapping.session import attaching
 from mesh_storage._mapping.session.cascades import reload_cascades
 from mesh_storage._mapping.session.load_filters import find_filters
-from mesh_storage._mapping.session.matching import lock_stored
 from mesh_storage._mapping.session.outdated import OutdatedObjects
-from mesh_storage._mapping.write_values import find_differences, preparer_of
+from mesh_storage._mapping.session.put_targets import lock_stored
 from mesh_storage.errors import ConflictError
 from mesh_storage.models.inspection import public_name
 
@@ -234,7 +234,7 @@ def _check_replaced_collections(outdated: OutdatedObjects, dirty: list[_State]) 
 
 
 def _list_keys(states: Iterable[_State]) -> set[Any]:
-    return {writing.get_key(state) for state in states if state.persistent}
+    return {attaching.get_key(state) for state in states if state.persistent}
 
 
 def _find_read_value(state: _State, name: str, outdated: OutdatedObjects) -> Any:
@@ -307,7 +307,7 @@ def _leave_child(change: RelationshipChange, child: _State) -> None:
     has_new_parent = parents_of(child).get(id(link)) not in (None, False, change.state)
     if has_new_parent or (change.added and not link.uselist):
         raise _explain_conflict(change.state, link.key)
-    writing.forget_removal(RelationshipChange(change.state, link), [child])
+    attaching.forget_removal(RelationshipChange(change.state, link), [child])
 
 
 def _explain_conflict(state: _State, name: str) -> ConflictError:

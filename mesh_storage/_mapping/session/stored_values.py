@@ -20,10 +20,10 @@ from sqlalchemy.orm import NO_VALUE, InstanceState, LoaderCallableStatus, Mapper
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import group_by_mapper, originals_of
+from mesh_storage._mapping.column_values import preparer_of
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.mutation_tracking import get_documents, record_documents, restore_value
 from mesh_storage._mapping.related_objects import list_loadable, list_related
-from mesh_storage._mapping.write_values import preparer_of
 
 type _State = InstanceState[Any]
 

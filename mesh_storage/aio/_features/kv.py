@@ -13,11 +13,11 @@ from mesh_storage._call_modes import autocommits, reads
 from mesh_storage._features.kv.sql import ExpiringEntries, VersionedEntries, check_ttl, key_range
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.column_values import preparer_of
 from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.outside_objects.snapshots import check_not_undone, mark_undone
 from mesh_storage._mapping.pagination import Page, Position
-from mesh_storage._mapping.snapshots import check_not_undone, mark_undone
 from mesh_storage._mapping.table_sql import KeyValueStatements, values_by_key
-from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres.statement import Row, Statement, split_arrays
 from mesh_storage._util.arguments import Duration
 from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository, AsyncPaginator

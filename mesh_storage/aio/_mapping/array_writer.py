@@ -13,13 +13,13 @@ from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_dict, instance_state
 
 from mesh_storage._adapters.sqlalchemy.flush import mark_inserted
+from mesh_storage._mapping.column_values import Names, find_differences, preparer_of, record_omitted
 from mesh_storage._mapping.criteria_cache import Bound
-from mesh_storage._mapping.detached_objects import ARGUMENT
 from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._mapping.outside_objects.detached_objects import ARGUMENT
+from mesh_storage._mapping.precompiled_writes import arrays
+from mesh_storage._mapping.precompiled_writes.new_objects import are_constructed
 from mesh_storage._mapping.session.stale_versions import StaleVersions
-from mesh_storage._mapping.write_values import Names, find_differences, preparer_of, record_omitted
-from mesh_storage._mapping.writes import arrays
-from mesh_storage._mapping.writes.new_objects import are_constructed
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._postgres.pipelines import fetch_in_parts
 from mesh_storage.aio._postgres.transaction import AsyncTransaction

@@ -9,12 +9,14 @@ from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committ
 
 from mesh_storage._adapters.sqlalchemy import expunge_alone, originals_of
 from mesh_storage._mapping import mutation_tracking
+from mesh_storage._mapping.column_values import Names, find_differences, preparer_of, record_omitted
 from mesh_storage._mapping.model_info import ModelInfo, model_of
-from mesh_storage._mapping.session import writing
+from mesh_storage._mapping.precompiled_writes.new_objects import are_constructed
+from mesh_storage._mapping.session import attaching
 from mesh_storage._mapping.session.arguments import Arguments
 from mesh_storage._mapping.session.assignments import discarding_on_error, list_assignments
 from mesh_storage._mapping.session.load_filters import WHOLE, record_filter
-from mesh_storage._mapping.session.matching import (
+from mesh_storage._mapping.session.put_targets import (
     Found,
     check_class,
     find_changed_values,
@@ -26,8 +28,6 @@ from mesh_storage._mapping.session.matching import (
     skip_stored_links,
 )
 from mesh_storage._mapping.session.refreshing import list_unchanged_columns, load_columns
-from mesh_storage._mapping.write_values import Names, find_differences, preparer_of, record_omitted
-from mesh_storage._mapping.writes.new_objects import are_constructed
 from mesh_storage.aio._mapping.statements import AsyncSessionCalls, fail_partial_call, naming_field
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._session.savepoint import savepoint
@@ -59,7 +59,7 @@ class AsyncFlushWriter[M]:
     async def add(self, entities: list[M]) -> list[M]:
         def add(session: AsyncJoinedSession) -> None:
             for entity in [entity for entity in entities if entity not in session]:
-                writing.prepare_new(session, entity)
+                attaching.prepare_new(session, entity)
             session.write(entities)
 
         if own := [entity for entity in entities if entity in self._session]:
@@ -141,7 +141,7 @@ class AsyncFlushWriter[M]:
             preparer.check_assigned(entity)
             preparer.check_required(entity)
             if not state.persistent and self._session.flusher.has_pending_changes():
-                writing.settle_backrefs(state)
+                attaching.settle_backrefs(state)
                 await self._write(lambda session: session.flusher.flush_with(()))
             # Unlike a failed flush, this check names the cause and does not abort the transaction.
             with self._session.no_autoflush:
@@ -192,7 +192,7 @@ class AsyncFlushWriter[M]:
     async def _put_objects(self, entities: list[M], by: Names, *, nulls_count: bool) -> list[M]:
         stored = {id(entity): entity for entity in entities}
         for state in (state for state in map(instance_state, entities) if state.session is not self._session):
-            writing.settle_backrefs(state)
+            attaching.settle_backrefs(state)
         if own := [entity for entity in entities if entity in self._session]:
             await self._write_own(own)
         await self._transaction.connect()
@@ -238,8 +238,8 @@ class AsyncFlushWriter[M]:
 
         def insert(session: AsyncJoinedSession) -> None:
             for entity in new:
-                writing.make_none_explicit(entity)
-                writing.prepare_new(session, entity)
+                attaching.make_none_explicit(entity)
+                attaching.prepare_new(session, entity)
             if is_linked:
                 replace(session, new)
             else:
@@ -316,7 +316,7 @@ class AsyncFlushWriter[M]:
     def _replace(self, session: AsyncJoinedSession, found: list[Found], added: Sequence[M] = ()) -> list[M]:
         """Write the attributes that are set on objects to their rows, as `Session.merge` does."""
         entities = [entity for entity, _ in found]
-        assigned = [writing.list_assigned_collections(entity) for entity in entities]
+        assigned = [attaching.list_assigned_collections(entity) for entity in entities]
         constructed = [state for state in map(instance_state, entities) if not state.has_identity]
         assignments = list_assignments(found)
         for entity, row in found:
@@ -324,12 +324,12 @@ class AsyncFlushWriter[M]:
             self._use_held_key(entity, row)
             values = find_changed_values(entity, row)
             preparer_of(model_of(entity.__class__)).check_for_session(entity, values)
-            writing.take_over(entity, row, values)
+            attaching.take_over(entity, row, values)
         self._refresh_known(session, entities)
         with session.no_autoflush:
             skip_stored_links(session, entities)
             for state in constructed:
-                writing.replace_single_children(session, state)
+                attaching.replace_single_children(session, state)
         joined = session.write([*entities, *added], assignments)[: len(entities)]
         # The collections of a constructed object replace the stored ones, so load those and remove the other members.
         wanted = {
@@ -341,7 +341,7 @@ class AsyncFlushWriter[M]:
             session.outdated.reload_relationships(dict.fromkeys(wanted, WHOLE))
             for pair in wanted:
                 record_filter(pair, WHOLE)
-            writing.remove_other_members(wanted)
+            attaching.remove_other_members(wanted)
             session.flusher.flush_with(())
         return joined
 
@@ -370,7 +370,7 @@ class AsyncFlushWriter[M]:
             for state in states:
                 if state.session is not self._session:
                     scopes.admit(state)
-                    writing.unload_former_children(state)
+                    attaching.unload_former_children(state)
             preparer_of(self._model).unset_omitted(entities)
             with naming_field(self._transaction, self._model, map(vars, entities)):
                 yield

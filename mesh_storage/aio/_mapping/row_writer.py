@@ -16,13 +16,12 @@ from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage._adapters.sqlalchemy.flush import abort_flush
 from mesh_storage._mapping.allowlist import READS
+from mesh_storage._mapping.column_values import Names, preparer_of, record_omitted
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.mutation_tracking import changed_since_read
-from mesh_storage._mapping.session.statement_scope import list_table_names
-from mesh_storage._mapping.write_values import Names, preparer_of, record_omitted
-from mesh_storage._mapping.writes import detached_updates, matching, new_objects
-from mesh_storage._mapping.writes.models import PlainModel, find_plain_model
-from mesh_storage._mapping.writes.rows import (
+from mesh_storage._mapping.precompiled_writes import detached_updates, new_objects, put_queries
+from mesh_storage._mapping.precompiled_writes.plain_models import PlainModel, find_plain_model
+from mesh_storage._mapping.precompiled_writes.row_binding import (
     Change,
     DeleteWrite,
     Values,
@@ -30,6 +29,7 @@ from mesh_storage._mapping.writes.rows import (
     bind_inserts,
     bind_updates,
 )
+from mesh_storage._mapping.session.statement_scope import list_table_names
 from mesh_storage._postgres.adapters.sqlalchemy_events import report_conversion_error
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.error_translation import translate
@@ -97,10 +97,10 @@ class AsyncRowWriter[M]:
         model = self._model
         states = [*map(instance_state, entities)]
         given = [*map(instance_dict, entities)]
-        if not self._admit(entities, states, given) or not matching.can_match(self._plain, by, given):
+        if not self._admit(entities, states, given) or not put_queries.can_match(self._plain, by, given):
             return None
-        keys = matching.encode_keys(model, by, given)
-        order = matching.describe_keys(model, by, keys)
+        keys = put_queries.encode_keys(model, by, given)
+        order = put_queries.describe_keys(model, by, keys)
         if len({*order}) < len(order):  # Two objects have the same key, which the flush path reports.
             return None
         if by == model.keys and self._holds_any_key(given):  # The flush path would repeat the search.
@@ -111,7 +111,7 @@ class AsyncRowWriter[M]:
             return None
         if stored and (await self._may_return_stale_values() or await self._has_other_rows(by, given, stored)):
             return None
-        put = matching.Put(self._plain, states, given, stored, order)
+        put = put_queries.Put(self._plain, states, given, stored, order)
         inserts = self._bind_inserts(put.list_new_rows())
         if inserts is None or not put.has_valid_json():
             return None
@@ -305,11 +305,11 @@ class AsyncRowWriter[M]:
     ) -> dict[int, Values] | None:
         """Return the stored rows by the positions of their keys, or None if the server finds two keys or rows equal."""
         model = self._model
-        query, parameters = matching.bind_search(model, names, keys, locks=locks)
+        query, parameters = put_queries.bind_search(model, names, keys, locks=locks)
         batch = Batch(query, [query.numbered.values(parameters)])
         await self._send([batch], given)
-        stored = matching.index_by_position(model, batch.results[0])
-        distinct = {*matching.list_keys(model, [*stored.values()])}
+        stored = put_queries.index_by_position(model, batch.results[0])
+        distinct = {*put_queries.list_keys(model, [*stored.values()])}
         return stored if len(distinct) == len(batch.results[0]) else None
 
     async def _has_other_rows(self, by: Names, given: list[Values], stored: dict[int, Values]) -> bool:
@@ -317,10 +317,10 @@ class AsyncRowWriter[M]:
         model = self._model
         if all(name in by or given[0].get(name) is None for name in model.keys):
             return False
-        own = await self._search(model.keys, matching.encode_keys(model, model.keys, given), given, locks=False)
+        own = await self._search(model.keys, put_queries.encode_keys(model, model.keys, given), given, locks=False)
         if own is None or not own.keys() <= stored.keys():
             return True
-        return matching.list_keys(model, [*own.values()]) != matching.list_keys(model, [stored[n] for n in own])
+        return put_queries.list_keys(model, [*own.values()]) != put_queries.list_keys(model, [stored[n] for n in own])
 
     @asynccontextmanager
     async def _undoing(self, *, is_needed: bool, is_first_statement: bool) -> AsyncGenerator[None]:
@@ -344,19 +344,21 @@ class AsyncRowWriter[M]:
             raise _NeedsFlushError from error
         self._fill(inserts)
 
-    async def _replace_stored(self, put: matching.Put, given: list[Values]) -> None:
+    async def _replace_stored(self, put: put_queries.Put, given: list[Values]) -> None:
         """Lock the rows that differ, and write what still differs by then."""
         model = self._model
         if not (differing := put.compare_with_stored()):
             return
-        locked = await self._search(model.keys, matching.encode_keys(model, model.keys, differing), given, locks=True)
+        locked = await self._search(
+            model.keys, put_queries.encode_keys(model, model.keys, differing), given, locks=True
+        )
         if locked is None or (changes := put.plan_changes(locked)) is None:
             raise _NeedsFlushError
         if writes := self._bind(partial(bind_updates, self._plain, changes), given):
             await self._execute(writes, given)
             self._fill(writes)
 
-    def _finish_put(self, put: matching.Put, entities: list[M], states: list[_State]) -> list[M]:
+    def _finish_put(self, put: put_queries.Put, entities: list[M], states: list[_State]) -> list[M]:
         """Give the objects their rows. In a unit of work they stay outside the session, which gets copies."""
         model = self._model
         objects = self._transaction.objects

@@ -19,19 +19,19 @@ from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 from mesh_storage._adapters.sqlalchemy import EAGER
 from mesh_storage._mapping.allowlist import READS
 from mesh_storage._mapping.column_codecs import ColumnCodec, is_sql
+from mesh_storage._mapping.column_values import Sent, require_preparer
 from mesh_storage._mapping.criteria_cache import Bound, Criterion
 from mesh_storage._mapping.eager_loading import Related
 from mesh_storage._mapping.model_info import ForUpdate, ModelInfo, RowLock
 from mesh_storage._mapping.pagination import KeysetPosition, Listing
 from mesh_storage._mapping.related_objects import list_cascade, list_members
 from mesh_storage._mapping.session import bulk
+from mesh_storage._mapping.session.attaching import check_cascade
 from mesh_storage._mapping.session.cascades import reload_cascades
 from mesh_storage._mapping.session.conflicts import check_parents
 from mesh_storage._mapping.session.reader import Reader
 from mesh_storage._mapping.session.refreshing import load_columns
 from mesh_storage._mapping.session.stale_versions import name_version
-from mesh_storage._mapping.session.writing import check_cascade
-from mesh_storage._mapping.write_values import Sent, require_preparer
 from mesh_storage._postgres.error_translation import QUOTED
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._concurrency.primitives import call_back, call_sqlalchemy

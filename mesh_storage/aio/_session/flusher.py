@@ -21,17 +21,17 @@ from mesh_storage._adapters.sqlalchemy.flush import abort_flush, list_changes
 from mesh_storage._adapters.sqlalchemy.flush_events import listening_last
 from mesh_storage._adapters.sqlalchemy.object_state import is_edited
 from mesh_storage._mapping.allowlist import FLUSHES
-from mesh_storage._mapping.deep_copies import check_collections
+from mesh_storage._mapping.column_values import forget_omitted, mark_replacements, preparer_of
 from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.outside_objects.deep_copies import check_collections
+from mesh_storage._mapping.precompiled_writes.flush_plan import plan_flush
+from mesh_storage._mapping.precompiled_writes.row_binding import Write
 from mesh_storage._mapping.session.conflicts import check_assigned_versions, check_flush
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.session.shared_values import Attribute
 from mesh_storage._mapping.session.stale_versions import get_version
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
-from mesh_storage._mapping.write_values import forget_omitted, mark_replacements, preparer_of
-from mesh_storage._mapping.writes.flush_plan import plan_flush
-from mesh_storage._mapping.writes.rows import Write
 from mesh_storage._postgres.adapters.sqlalchemy_events import report_conversion_error
 from mesh_storage._postgres.query_plans import IndexPlans
 from mesh_storage._postgres.statement import Parameters, Statement

@@ -31,12 +31,12 @@ from mesh_storage._adapters.sqlalchemy.flush import list_written
 from mesh_storage._mapping.allowlist import WRITES
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import drop_contradicted
+from mesh_storage._mapping.session.attaching import attach_restored
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.session.refreshing import expire_stored
 from mesh_storage._mapping.session.statement_scope import list_table_names
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
-from mesh_storage._mapping.session.writing import attach_restored
 from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, arose_from, restore_sqlalchemy_error
 from mesh_storage.aio._concurrency.primitives import call_back
 from mesh_storage.aio._postgres.transaction import AsyncTransaction

@@ -14,14 +14,14 @@ from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import events_of, finish_close, list_states, parents_of
 from mesh_storage._adapters.sqlalchemy.object_state import is_edited
-from mesh_storage._mapping.detached_objects import CLOSED
+from mesh_storage._mapping.outside_objects.detached_objects import CLOSED
+from mesh_storage._mapping.outside_objects.snapshots import Scope
 from mesh_storage._mapping.related_objects import Loaded, list_loaded
+from mesh_storage._mapping.session.attaching import attach_restored
 from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.session.refreshing import expire_stored, list_current_columns, load_columns
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
-from mesh_storage._mapping.session.writing import attach_restored
-from mesh_storage._mapping.snapshots import Scope
 from mesh_storage.aio._postgres.deadline_connection import ABORTED
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 

@@ -14,6 +14,7 @@ from mesh_storage._adapters.sqlalchemy.flush import mark_flushed, mark_inserted
 from mesh_storage._mapping.allowlist import READS
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.mutation_tracking import changed_since_read, keep_equal_documents
+from mesh_storage._mapping.precompiled_writes.put_queries import bind_search, index_by_position
 from mesh_storage._mapping.session import bulk
 from mesh_storage._mapping.session.conflicts import lock_rows
 from mesh_storage._mapping.session.outdated import OutdatedObjects
@@ -21,7 +22,6 @@ from mesh_storage._mapping.session.refreshing import list_unchanged_columns
 from mesh_storage._mapping.session.stale_versions import StaleVersions, get_version, name_version
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker
-from mesh_storage._mapping.writes.matching import bind_search, index_by_position
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._concurrency.primitives import call_back
 from mesh_storage.aio._postgres.fast_path import may_bypass_session

@@ -32,11 +32,11 @@ from mesh_storage._adapters.sqlalchemy import (
 from mesh_storage._adapters.sqlalchemy.flush import get_modified, get_new
 from mesh_storage._adapters.sqlalchemy.object_state import undelete
 from mesh_storage._mapping.allowlist import WRITES
-from mesh_storage._mapping.detached_objects import ARGUMENT, REJECTED
-from mesh_storage._mapping.edit_listeners import watch_edits
 from mesh_storage._mapping.mutation_tracking import changed_since_read
+from mesh_storage._mapping.outside_objects.detached_objects import ARGUMENT, REJECTED
+from mesh_storage._mapping.outside_objects.edit_listeners import watch_edits
 from mesh_storage._mapping.related_objects import LoadedRelationships
-from mesh_storage._mapping.session import writing
+from mesh_storage._mapping.session import attaching
 from mesh_storage._mapping.session.arguments import hiding_omitted, list_doubtful
 from mesh_storage._mapping.session.assignments import Assignments
 from mesh_storage._mapping.session.bulk import check_bulk_versions, rename_labels
@@ -286,7 +286,7 @@ class AsyncJoinedSession(HookedSession):
         """Attach and flush objects, and return the session's object for each, with its generated values."""
         objects = self._joined.objects
         states = [instance_state(entity) for entity in entities]
-        related = [LoadedRelationships(entity) for entity in entities] if writing.has_relationships(states) else []
+        related = [LoadedRelationships(entity) for entity in entities] if attaching.has_relationships(states) else []
         inserted = {state for state in states if state.key is None}
         pending = {*get_new(self), *get_modified(self)}
         # If the session already has an object for a row, that one receives the changes, and is written instead.
@@ -294,7 +294,7 @@ class AsyncJoinedSession(HookedSession):
         own_of = {id(copy): own for copy, own in copies}
         joined = [own_of.get(id(entity), entity) for entity in entities]
         self.flusher.flush_written(joined, pending.difference(map(instance_state, joined)))
-        writing.load_generated(self, [entity for entity in joined if entity in self], inserted)
+        attaching.load_generated(self, [entity for entity in joined if entity in self], inserted)
         for entity in joined:
             self.json_tracker.track(entity)
         if (
@@ -310,23 +310,23 @@ class AsyncJoinedSession(HookedSession):
                 self.expire(loaded.entity, [relationship.key for relationship in untrue])
         return joined
 
-    def _attach(self, entities: Sequence[Any], assignments: Mapping[_State, Assignments]) -> writing.Attached:
+    def _attach(self, entities: Sequence[Any], assignments: Mapping[_State, Assignments]) -> attaching.Attached:
         states = [instance_state(entity) for entity in entities]
         scopes = self._joined.objects.scopes
-        if not assignments and writing.stand_alone(self, states):  # This saves a tenth of the time of a large write.
+        if not assignments and attaching.stand_alone(self, states):  # This saves a tenth of the time of a large write.
             stored = [state for state in states if state.key is not None]
             for state in stored:
                 scopes.admit(state)
             self.add_all(entities)
             return [], stored
-        linked = writing.list_linked_by_backrefs(self, entities)
+        linked = attaching.list_linked_by_backrefs(self, entities)
         if not linked and all(state.persistent for state in states):
             return [], []
         # Concurrent direct calls may share an unchanged parent, so it stays outside. That is not possible with a
         # listener, which may edit the parent.
         is_plain_call = not self._joined.objects.is_callers and not any(self._joined.pool.sessions.by_call[WRITES])
         with self.no_autoflush:
-            return writing.attach(self, scopes, [*entities, *linked], assignments, skips_parents=is_plain_call)
+            return attaching.attach(self, scopes, [*entities, *linked], assignments, skips_parents=is_plain_call)
 
     def check_outside_objects(self, states: list[_State]) -> None:
         """Raise `ConflictError` if a column that the caller has changed differs from its last read or write."""
@@ -344,7 +344,7 @@ class AsyncJoinedSession(HookedSession):
         """Add an object. If it refers to an argument of `put` or `update`, link it to the session's object instead."""
         detached = self._joined.objects.detached
         if detached is not None and hasattr(instance, STATE) and instance_state(instance).mapper.relationships:
-            _, *related = writing.traverse(self, [instance_state(instance)])
+            _, *related = attaching.traverse(self, [instance_state(instance)])
             if any(state in detached and self.session_rows.get_known(state.obj()) is not None for state in related):
                 copies, _ = self._attach([instance], {})
                 self._release_duplicates(copies)
@@ -354,8 +354,8 @@ class AsyncJoinedSession(HookedSession):
     def _release_duplicates(self, copies: list[tuple[Any, Any]]) -> None:
         """Give each duplicate the stored values of the session's object, and make the commit refuse its later edits."""
         for copy, own in copies:
-            writing.show_stored(copy, own)
-            writing.unload_changed_relationships(instance_state(copy))
+            attaching.show_stored(copy, own)
+            attaching.unload_changed_relationships(instance_state(copy))
             self._joined.objects.watch_detached(instance_state(copy), ARGUMENT, is_written=True)
 
     def merge[T](self, instance: T, *, load: bool = True, **options: Any) -> T:

@@ -23,8 +23,8 @@ from mesh_storage._features.queue.handlers import (
 )
 from mesh_storage._features.queue.sql.claim import restore_messages
 from mesh_storage._features.queue.types import Delivery
-from mesh_storage._mapping.caller_objects import CallerObjects
-from mesh_storage._mapping.retried_values import RetriedValues
+from mesh_storage._mapping.outside_objects.caller_objects import CallerObjects
+from mesh_storage._mapping.outside_objects.retried_values import RetriedValues
 from mesh_storage._postgres.channels import choose_receiver_channels
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import (

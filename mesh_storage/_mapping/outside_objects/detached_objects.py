@@ -15,7 +15,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy.object_state import Snapshot, list_edited
 from mesh_storage._mapping.mutation_tracking import changed_since_read, fingerprint_unchecked, get_documents
-from mesh_storage._mapping.snapshots import Scopes
+from mesh_storage._mapping.outside_objects.snapshots import Scopes
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name
 

@@ -5,8 +5,8 @@ from typing import Any, cast
 from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_state
 
-from mesh_storage._mapping.caller_objects import CallerObjects
 from mesh_storage._mapping.mutation_tracking import fingerprint_unchecked
+from mesh_storage._mapping.outside_objects.caller_objects import CallerObjects
 from mesh_storage.errors import ConflictError, InvalidInputError
 
 

@@ -14,10 +14,10 @@ from sqlalchemy.orm.attributes import instance_dict, instance_state
 
 from mesh_storage._adapters.sqlalchemy.object_state import mark_stored
 from mesh_storage._mapping.column_codecs import NUMBER, internal, numbered_rows
+from mesh_storage._mapping.column_values import Names, preparer_of
 from mesh_storage._mapping.criteria_cache import Bound, Query
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.validation import Check
-from mesh_storage._mapping.write_values import Names, preparer_of
 from mesh_storage._postgres.query_plans import look_up, seek_expression
 from mesh_storage._postgres.statement import IDENTITIES, Parameters, Row, split_arrays
 from mesh_storage.models.base import new_id, new_ids, set_generated

@@ -26,7 +26,7 @@ from sqlalchemy.orm.attributes import flag_modified, instance_state
 from mesh_storage._adapters.sqlalchemy import originals_of
 from mesh_storage._adapters.sqlalchemy.object_state import Snapshot, is_copy
 from mesh_storage._mapping import mutation_tracking
-from mesh_storage._mapping.deep_copies import check_removals
+from mesh_storage._mapping.outside_objects.deep_copies import check_removals
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import OMITTED, STORED_DOCUMENTS, set_generated
 from mesh_storage.models.inspection import LABELS

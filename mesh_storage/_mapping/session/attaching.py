@@ -32,15 +32,15 @@ from mesh_storage._adapters.sqlalchemy.mutable import share_value, wrap_values
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, State, is_query, set_changes
 from mesh_storage._mapping import mutation_tracking
 from mesh_storage._mapping.allowlist import has_insert_listener
-from mesh_storage._mapping.caller_objects import CallerObjects
 from mesh_storage._mapping.column_codecs import is_sql
-from mesh_storage._mapping.detached_objects import REJECTED
+from mesh_storage._mapping.column_values import find_differences, preparer_of
 from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.outside_objects.caller_objects import CallerObjects
+from mesh_storage._mapping.outside_objects.detached_objects import REJECTED
+from mesh_storage._mapping.outside_objects.snapshots import Scopes
 from mesh_storage._mapping.related_objects import find_links, list_related
 from mesh_storage._mapping.session.assignments import Assignments, repeat_assignments
 from mesh_storage._mapping.session.refreshing import load_columns
-from mesh_storage._mapping.snapshots import Scopes
-from mesh_storage._mapping.write_values import find_differences, preparer_of
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
 from mesh_storage.models.entries import check_stored

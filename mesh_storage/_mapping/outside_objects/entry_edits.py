@@ -10,7 +10,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import originals_of
 from mesh_storage._mapping.mutation_tracking import fingerprint, fingerprint_unchecked, is_one_way, restore_value
-from mesh_storage._mapping.snapshots import Scopes, is_undone, mark_undone
+from mesh_storage._mapping.outside_objects.snapshots import Scopes, is_undone, mark_undone
 from mesh_storage.models import ConfigEntry, LogEntry, NodeState, RoutingEntry
 from mesh_storage.models.entries import check_stored, refuse_edit
 from mesh_storage.models.inspection import key_names

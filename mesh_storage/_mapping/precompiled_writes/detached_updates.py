@@ -8,10 +8,10 @@ from mesh_storage._adapters.sqlalchemy import originals_of
 from mesh_storage._adapters.sqlalchemy.object_state import mark_stored
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.mutation_tracking import get_documents, record_documents
+from mesh_storage._mapping.precompiled_writes.plain_models import PlainModel
+from mesh_storage._mapping.precompiled_writes.put_queries import find_changes
+from mesh_storage._mapping.precompiled_writes.row_binding import Values
 from mesh_storage._mapping.session.shared_values import SharedValues
-from mesh_storage._mapping.writes.matching import find_changes
-from mesh_storage._mapping.writes.models import PlainModel
-from mesh_storage._mapping.writes.rows import Values
 from mesh_storage.models.labels import copy_assigned_labels
 
 type _State = InstanceState[Any]

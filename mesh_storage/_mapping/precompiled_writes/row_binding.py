@@ -19,10 +19,8 @@ from sqlalchemy.orm.exc import FlushError, StaleDataError
 from mesh_storage._adapters.sqlalchemy.naive_defaults import check_time_zones
 from mesh_storage._adapters.sqlalchemy.shared_defaults import copy_default
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._mapping.session.statement_scope import Catalog
-from mesh_storage._mapping.table_sql import values_of
-from mesh_storage._mapping.writes.models import PlainModel
-from mesh_storage._mapping.writes.statements import (
+from mesh_storage._mapping.precompiled_writes.plain_models import PlainModel
+from mesh_storage._mapping.precompiled_writes.statements import (
     MAX_INSERTED_ROWS,
     MAX_INSERTED_VALUES,
     Insert,
@@ -33,6 +31,8 @@ from mesh_storage._mapping.writes.statements import (
     compile_insert,
     compile_update,
 )
+from mesh_storage._mapping.session.statement_scope import Catalog
+from mesh_storage._mapping.table_sql import values_of
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.row_sizes import refers_ahead, split_rows
 from mesh_storage._postgres.statement import Identity, Row

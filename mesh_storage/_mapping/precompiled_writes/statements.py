@@ -17,7 +17,7 @@ from mesh_storage._adapters.sqlalchemy.flush import list_dataclass_defaults
 from mesh_storage._mapping.column_codecs import internal, reader
 from mesh_storage._mapping.criteria_cache import Query, compile_text
 from mesh_storage._mapping.model_info import has_canonical_form
-from mesh_storage._mapping.writes.models import PlainModel, is_fetched
+from mesh_storage._mapping.precompiled_writes.plain_models import PlainModel, is_fetched
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.statement import MAX_PREPARED_ROWS, Numbered, Plan, Statement, rename_parameters
 

@@ -17,11 +17,11 @@ from mesh_storage._adapters.sqlalchemy.object_state import mark_stored
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.mutation_tracking import get_documents
+from mesh_storage._mapping.precompiled_writes.plain_models import PlainModel
+from mesh_storage._mapping.precompiled_writes.row_binding import Values
+from mesh_storage._mapping.precompiled_writes.statements import is_plain_json
 from mesh_storage._mapping.session.shared_values import record_copies
 from mesh_storage._mapping.table_sql import values_of
-from mesh_storage._mapping.writes.models import PlainModel
-from mesh_storage._mapping.writes.rows import Values
-from mesh_storage._mapping.writes.statements import is_plain_json
 from mesh_storage._postgres import jsonb
 from mesh_storage._util.nested_sizes import is_small_builtin
 from mesh_storage.errors import InvalidInputError

@@ -13,9 +13,16 @@ from mesh_storage._adapters.sqlalchemy.flush_events import delete_with_events, s
 from mesh_storage._adapters.sqlalchemy.mutable import wrap_values
 from mesh_storage._mapping.allowlist import has_statement_callbacks
 from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.precompiled_writes.plain_models import PlainModel
+from mesh_storage._mapping.precompiled_writes.row_binding import (
+    Change,
+    UpdateWrite,
+    Write,
+    bind_deletes,
+    bind_inserts,
+    bind_updates,
+)
 from mesh_storage._mapping.session.statement_scope import Catalog
-from mesh_storage._mapping.writes.models import PlainModel
-from mesh_storage._mapping.writes.rows import Change, UpdateWrite, Write, bind_deletes, bind_inserts, bind_updates
 
 type _State = InstanceState[Any]
 type Execute = Callable[[Callable[[], Sequence[Write]]], Sequence[Write]]

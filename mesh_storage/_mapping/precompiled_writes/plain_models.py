@@ -13,8 +13,8 @@ from sqlalchemy.sql import visitors
 from mesh_storage._adapters.sqlalchemy import events_of, originals_of
 from mesh_storage._adapters.sqlalchemy.flush import list_dataclass_defaults, list_incoming
 from mesh_storage._mapping.column_codecs import has_fast_type, is_sql
+from mesh_storage._mapping.column_values import preparer_of, takes_context
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._mapping.write_values import preparer_of, takes_context
 
 
 class PlainModel:

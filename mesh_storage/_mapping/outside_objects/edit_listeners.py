@@ -9,9 +9,9 @@ from sqlalchemy.orm import InstanceState, Mapper, RelationshipProperty
 
 from mesh_storage._adapters.sqlalchemy import STATE, listen_safely, parents_of
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, Snapshot
-from mesh_storage._mapping.deep_copies import record_removal
-from mesh_storage._mapping.detached_objects import WAS_WATCHED, find_watcher
-from mesh_storage._mapping.snapshots import COPIED_VALUES
+from mesh_storage._mapping.outside_objects.deep_copies import record_removal
+from mesh_storage._mapping.outside_objects.detached_objects import WAS_WATCHED, find_watcher
+from mesh_storage._mapping.outside_objects.snapshots import COPIED_VALUES
 from mesh_storage._util.callers import EDITING
 from mesh_storage.models.labels import TrackedLabels
 from mesh_storage.models.runtime import RUNTIME_MODELS

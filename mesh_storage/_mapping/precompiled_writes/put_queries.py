@@ -9,13 +9,13 @@ import sqlalchemy as sa
 from sqlalchemy.orm import InstanceState
 
 from mesh_storage._mapping.column_codecs import NUMBER, internal, stored_type
+from mesh_storage._mapping.column_values import Names, find_differences, preparer_of
 from mesh_storage._mapping.criteria_cache import Bound
 from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._mapping.precompiled_writes.plain_models import PlainModel
+from mesh_storage._mapping.precompiled_writes.row_binding import Change, Values
+from mesh_storage._mapping.precompiled_writes.statements import is_plain_json
 from mesh_storage._mapping.table_sql import values_of
-from mesh_storage._mapping.write_values import Names, find_differences, preparer_of
-from mesh_storage._mapping.writes.models import PlainModel
-from mesh_storage._mapping.writes.rows import Change, Values
-from mesh_storage._mapping.writes.statements import is_plain_json
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.statement import IDENTITIES, Row, Statement
 

@@ -14,9 +14,9 @@ from sqlalchemy.orm.attributes import instance_state
 from mesh_storage._adapters.sqlalchemy import originals_of
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange
 from mesh_storage._mapping.column_codecs import NUMBER, internal, is_sql, stored_type
+from mesh_storage._mapping.column_values import Names, canonical, find_differences, preparer_of
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.related_objects import find_links
-from mesh_storage._mapping.write_values import Names, canonical, find_differences, preparer_of
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.models.inspection import LABELS
 

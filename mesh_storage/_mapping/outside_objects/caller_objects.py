@@ -14,10 +14,10 @@ from weakref import WeakSet, ref
 from sqlalchemy.orm import InstanceState
 
 from mesh_storage._adapters.sqlalchemy.object_state import Snapshot
-from mesh_storage._mapping.detached_objects import DetachedObjects
-from mesh_storage._mapping.entry_edits import JSON_ATTRIBUTES, EntryEdits
+from mesh_storage._mapping.outside_objects.detached_objects import DetachedObjects
+from mesh_storage._mapping.outside_objects.entry_edits import JSON_ATTRIBUTES, EntryEdits
+from mesh_storage._mapping.outside_objects.snapshots import Scopes
 from mesh_storage._mapping.row_loader import Loader
-from mesh_storage._mapping.snapshots import Scopes
 from mesh_storage._postgres.statement import Row
 from mesh_storage.models.base import READER
 from mesh_storage.models.runtime import RUNTIME_MODELS

@@ -23,10 +23,17 @@ from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, i
 from mesh_storage._mapping.allowlist import WRITES, allowlist_of
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.model_info import ModelInfo, model_of
+from mesh_storage._mapping.precompiled_writes.listened_rows import Execute, ListenedRows, has_after_flush_listeners
+from mesh_storage._mapping.precompiled_writes.plain_models import PlainModel, find_plain_model
+from mesh_storage._mapping.precompiled_writes.row_binding import (
+    Change,
+    UpdateWrite,
+    Write,
+    bind_deletes,
+    bind_inserts,
+    bind_updates,
+)
 from mesh_storage._mapping.session.statement_scope import Catalog
-from mesh_storage._mapping.writes.listened_rows import Execute, ListenedRows, has_after_flush_listeners
-from mesh_storage._mapping.writes.models import PlainModel, find_plain_model
-from mesh_storage._mapping.writes.rows import Change, UpdateWrite, Write, bind_deletes, bind_inserts, bind_updates
 
 type _State = InstanceState[Any]
 
