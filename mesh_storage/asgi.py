@@ -121,9 +121,6 @@ def end_polls_on_signal(storage: AsyncMeshStorage) -> Generator[None]:
 
     Use it around the `yield` of your lifespan, because code after it runs only once all requests have ended. Outside
     the main thread, as under a test client, this function does nothing.
-
-    The signal also pauses the garbage collector for 10 s, because collections would delay the closing of thousands of
-    connections by several seconds.
     """
     with announce_shutdown(storage.end_long_polls):
         yield

@@ -11,7 +11,6 @@ from queue import Empty, SimpleQueue
 from time import monotonic
 from types import FrameType
 
-from mesh_storage._util.gc_pause import shutdown_pause
 from mesh_storage.errors import MeshStorageError
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -83,11 +82,10 @@ def has_handler(number: signal.Signals) -> bool:
 
 @contextmanager
 def announce_shutdown(callback: Callable[[], None]) -> Generator[None]:
-    """Call `callback` in the event loop when the server gets a signal, and pause the garbage collector."""
+    """Call `callback` in the event loop when the server gets a signal."""
     loop = asyncio.get_running_loop()
 
     def handle(previous: Callable[[int, FrameType | None], object], number: int, frame: FrameType | None) -> None:
-        loop.call_soon_threadsafe(shutdown_pause.begin)
         loop.call_soon_threadsafe(callback)
         previous(number, frame)
 

@@ -6,8 +6,6 @@ import signal
 import threading
 from contextvars import ContextVar
 from functools import partial
-from types import SimpleNamespace
-from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -245,28 +243,16 @@ def test_cancelled_claims_share_their_release_unless_a_row_is_locked(mesh_storag
     asyncio.run(main())
 
 
-def test_shutdown_signal_pauses_the_garbage_collector_but_not_in_a_child(mesh_storage_url, monkeypatch):
-    timers = []
-
-    def make_timer(_seconds, function):
-        timers.append(function)
-        return Mock()
-
-    monkeypatch.setattr("mesh_storage._util.gc_pause.threading", SimpleNamespace(Timer=make_timer))
-
+def test_shutdown_signal_ends_long_polls_and_leaves_the_garbage_collector_enabled(mesh_storage_url):
     async def main():
         async with AsyncMeshStorage.open(mesh_storage_url) as storage:
             with asgi.end_polls_on_signal(storage):
                 signal.raise_signal(signal.SIGTERM)
                 assert await storage.messages.claim("b", wait=60) == []
+                assert gc.isenabled()
 
     previous = signal.signal(signal.SIGTERM, lambda *_: None)
     try:
         asyncio.run(main())
-        assert not gc.isenabled()
-        assert holds_in_a_child(gc.isenabled)
     finally:
         signal.signal(signal.SIGTERM, previous)
-        for resume in timers:
-            resume()
-    assert gc.isenabled()
