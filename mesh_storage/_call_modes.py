@@ -4,7 +4,7 @@ A method without a decorator runs between BEGIN and COMMIT, which is always corr
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from enum import IntEnum, auto
+from enum import Enum, IntEnum, auto
 from typing import Any
 
 from mesh_storage.errors import InvalidInputError
@@ -20,6 +20,25 @@ class CallMode(IntEnum):
     TRANSACTION = auto()
     """The method writes more than once, or checks the result of its write and may then have to roll back."""
 
+
+class CallForm(Enum):
+    """What a direct call does in place of running the method once, in one transaction."""
+
+    PAGE_STREAM = auto()
+    """Yield the items of one page for each transaction, so that no connection is held between the pages."""
+    NODE_STREAM = auto()
+    """Yield the nodes of one batch for each transaction, with their states, and continue after the last id."""
+    SUBSCRIPTION = auto()
+    """Yield deliveries, with one long poll for each."""
+    LONG_POLL = auto()
+    """Claim deliveries, and wait for them without a connection."""
+    RESULT_WAIT = auto()
+    """Wait for the results of a message without a connection."""
+    RAFT_GROUP = auto()
+    """Return the repository of another Raft group, without running a query."""
+
+
+_ITERATORS = (CallForm.PAGE_STREAM, CallForm.NODE_STREAM, CallForm.SUBSCRIPTION)
 
 type Condition = Callable[[Sequence[Any], Mapping[str, Any]], bool]
 """A test of a call's positional and keyword arguments."""
@@ -57,6 +76,34 @@ def autocommits_if[Method: Callable[..., Any]](condition: Condition) -> Callable
         return method
 
     return decorate
+
+
+def called_as[Method: Callable[..., Any]](form: CallForm) -> Callable[[Method], Method]:
+    """Mark a method whose direct call has a special form."""
+
+    def decorate(method: Method) -> Method:
+        vars(method)["call_form"] = form
+        return method
+
+    return decorate
+
+
+def streams_pages_of[Method: Callable[..., Any]](page_method: Callable[..., Any]) -> Callable[[Method], Method]:
+    """Mark a stream whose direct call reads its items with `page_method`, which accepts the same criteria."""
+
+    def decorate(method: Method) -> Method:
+        vars(method)["page_method"] = page_method.__name__
+        return called_as(CallForm.PAGE_STREAM)(method)
+
+    return decorate
+
+
+def get_call_form(method: object) -> CallForm | None:
+    return getattr(method, "call_form", None)
+
+
+def declares_iterator(method: object) -> bool:
+    return get_call_form(method) in _ITERATORS
 
 
 def call_mode(method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallMode:

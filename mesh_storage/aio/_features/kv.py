@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import STATE, originals_of
-from mesh_storage._call_modes import autocommits, reads
+from mesh_storage._call_modes import autocommits, reads, streams_pages_of
 from mesh_storage._features.kv.sql import ExpiringEntries, VersionedEntries, check_ttl, key_range
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.column_codecs import is_sql
@@ -184,6 +184,7 @@ class AsyncVersionedRepository[M: Base](AsyncEntryRepository[M]):
         return replace(page, total=await self.count(prefix)) if validation.flag("total", total) else page
 
     @reads
+    @streams_pages_of(page)
     def stream(self, prefix: str = "", *, batch_size: int = 1000) -> AsyncGenerator[M]:
         """Yield all entries whose key starts with `prefix`, in key order, with at most `batch_size` in memory."""
         return self._by_prefix(prefix).stream(batch_size)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from operator import itemgetter
 from typing import Any
 
-from mesh_storage._call_modes import autocommits, reads
+from mesh_storage._call_modes import autocommits, reads, streams_pages_of
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS, Page, Position, StreamCursor, decode, encode
 from mesh_storage._mapping.table_sql import TableStatements
@@ -172,6 +172,7 @@ class AsyncKeyedRepository[M: Base](AsyncRepository[M]):
         return page
 
     @reads
+    @streams_pages_of(page)
     def stream(self, *, batch_size: int = 1000) -> AsyncGenerator[M]:
         """Yield all entries in key order, with at most `batch_size` in memory."""
         return self._by_key().stream(batch_size)

@@ -7,19 +7,17 @@ from contextlib import aclosing
 from functools import partial, update_wrapper
 from typing import Any
 
+from mesh_storage._call_modes import CallForm, declares_iterator, get_call_form
 from mesh_storage._mapping.repository_classes import is_library_repository
 from mesh_storage._postgres.observers import OperationObserver, UnitOfWorkObserver
 from mesh_storage.aio._concurrency.callbacks import is_awaited
-from mesh_storage.aio.repositories.consensus_log import AsyncConsensusLogRepository
-
-STREAMS = frozenset({"stream", "stream_dead", "stream_results", "subscribe", "with_state"})
-"""The repository methods that return iterators."""
 
 
 def returns_iterator(kind: type, name: str, method: Callable[..., object]) -> bool:
-    """Return whether a method is or overrides one of those, or is a generator function of this API."""
+    """Return whether a method is or overrides a stream of the library, or is a generator function of this API."""
     # An application's `subscribe` may be a write, which would never run if it waited for the caller to iterate.
-    if name in STREAMS and any(hasattr(base, name) for base in filter(is_library_repository, kind.__mro__)):
+    library_methods = [getattr(base, name, None) for base in kind.__mro__ if is_library_repository(base)]
+    if any(declares_iterator(inherited) for inherited in library_methods):
         return True
     return inspect.isasyncgenfunction(method) or (inspect.isgeneratorfunction(method) and is_awaited(method))
 
@@ -47,8 +45,7 @@ class AsyncInstrumentedRepository:
         method = getattr(self._repository, name)
         if name.startswith("_") or not inspect.ismethod(method):
             return method
-        # The `group` method runs no query. It returns another repository, which must be instrumented too.
-        if name == "group" and isinstance(self._repository, AsyncConsensusLogRepository):
+        if get_call_form(method) is CallForm.RAFT_GROUP:  # The group's repository must be instrumented too.
             return self._group
         is_stream = returns_iterator(self._repository.__class__, name, method)
         if not is_stream and not is_awaited(method):

@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
 from itertools import starmap
 
-from mesh_storage._call_modes import autocommits, reads
+from mesh_storage._call_modes import CallForm, autocommits, called_as, reads, streams_pages_of
 from mesh_storage._features.queue.sql import backlog as backlog_sql
 from mesh_storage._features.queue.sql import claim as claim_sql
 from mesh_storage._features.queue.sql import outcomes
@@ -63,6 +63,7 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
         return await self._paginate_dead(receiver).page(after, limit)
 
     @reads
+    @streams_pages_of(dead)
     def stream_dead(self, receiver: str | None = None, *, batch_size: int = 1000) -> AsyncGenerator[Delivery]:
         """Yield all deliveries that `dead` lists, with at most `batch_size` in memory."""
         return self._paginate_dead(receiver).stream(batch_size)
@@ -77,6 +78,7 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
         return await self._paginate_results(message_id).page(after, limit)
 
     @reads
+    @streams_pages_of(results)
     def stream_results(self, message_id: str, *, batch_size: int = 1000) -> AsyncGenerator[Result]:
         """Yield all outcomes that `results` lists, with at most `batch_size` in memory."""
         return self._paginate_results(message_id).stream(batch_size)
@@ -86,6 +88,7 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
         """Count the receivers that `results` lists by their `Result.state`, on the server."""
         return await self._count_results(message_id, sees_locks=False)
 
+    @called_as(CallForm.RESULT_WAIT)
     async def wait_for_results(self, message_id: str, *, timeout: Duration) -> Counter[str]:  # noqa: ARG002 - the storage's proxy implements this signature
         """Return `count_results` once every delivery of a message has ended or is dead, or else after `timeout`.
 

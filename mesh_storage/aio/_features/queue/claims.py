@@ -6,7 +6,7 @@ from itertools import filterfalse
 from operator import attrgetter
 from typing import Any
 
-from mesh_storage._call_modes import autocommits
+from mesh_storage._call_modes import CallForm, autocommits, called_as
 from mesh_storage._features.queue import scan_hints
 from mesh_storage._features.queue.handlers import identify_lease
 from mesh_storage._features.queue.scan_hints import BEGINNING, DuePosition, queue_of
@@ -58,6 +58,7 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
     """The operations that lease due deliveries, and discard those that can no longer be delivered."""
 
     @autocommits
+    @called_as(CallForm.LONG_POLL)
     async def claim(
         self,
         receiver: str | Iterable[str],
@@ -92,6 +93,7 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
                 self._transaction.objects.watch(claim.delivery.message)
         return [claim.delivery for claim in claimed]
 
+    @called_as(CallForm.SUBSCRIPTION)
     def subscribe(
         self,
         receiver: str | Iterable[str],  # noqa: ARG002 - the storage's proxy implements this signature
