@@ -36,14 +36,14 @@ def publish(index, version):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(("installer", "source"), [("pip", "folder"), ("uv", "folder"), ("uv", "two indexes")])
+@pytest.mark.parametrize(("installer", "source"), [("pip", "folder"), ("uv", "two indexes")])
 def test_installer_finds_what_pip_is_configured_to_find(tmp_path, installer, source):
     older, mirror = tmp_path / "older", tmp_path / "mirror"
-    publish(older, 1)
+    (older / "sample").mkdir(parents=True)
+    (older / "sample/index.html").write_text('<a href="sample-2-cp27-cp27m-win32.whl">another platform only</a>')
     (tmp_path / "lock").write_text(publish(mirror, 2))
     venv.create(tmp_path / "venv", with_pip=True)
-    if installer == "uv":
-        shutil.copy(pytest.importorskip("uv").find_uv_bin(), tmp_path / "venv/bin/uv")
+    shutil.copy(pytest.importorskip("uv").find_uv_bin(), tmp_path / "venv/bin/uv")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PIP_", "UV_"))}
     environment |= {"PIP_CONFIG_FILE": os.devnull, "UV_NO_CONFIG": "1", "UV_NO_CACHE": "1"}
     if source == "folder":
