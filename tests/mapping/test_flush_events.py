@@ -10,7 +10,7 @@ from sqlalchemy import orm
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.ext.mutable import MutableDict
 
-from mesh_storage import AlreadyExistsError, ConflictError, NotFoundError
+from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorageError, NotFoundError
 from tests.mapping.write_listeners import FLUSH_EVENTS, MAPPER_EVENTS, ListenerError, describe_history
 from tests.mapping.write_programs import counting_pipelines
 from tests.schema.alembic_environment import engine_of
@@ -62,6 +62,27 @@ class WideShelf(Shelf):
     __mapper_args__ = {"polymorphic_identity": "wide"}  # noqa: RUF012
 
 
+class Hex(sa.TypeDecorator):
+    impl = sa.LargeBinary
+    cache_ok = True
+
+
+class Post(Base):
+    __tablename__ = "posts"
+    id = orm.mapped_column(sa.Integer, primary_key=True)
+    title = orm.mapped_column(sa.Text, default="untitled")
+    replies = orm.mapped_column(sa.Integer, default=0)
+    score = orm.mapped_column(sa.Integer, sa.Computed("replies * 10"))
+    log = orm.mapped_column(JSONB)
+    body = orm.mapped_column(sa.LargeBinary)
+    digest = orm.mapped_column(Hex)
+
+
+class Reply(Base):
+    __tablename__ = "replies"
+    id = orm.mapped_column(sa.Integer, primary_key=True)
+
+
 @pytest.fixture(scope="module")
 def url(mesh_storage_databases):
     with mesh_storage_databases.fresh() as made:
@@ -86,7 +107,7 @@ def storage(request, url):
 def empty(engine):
     def truncate():
         with engine.begin() as connection:
-            connection.exec_driver_sql("TRUNCATE folders, files, shelves RESTART IDENTITY")
+            connection.exec_driver_sql("TRUNCATE folders, files, shelves, posts, replies RESTART IDENTITY")
 
     truncate()
     return truncate
@@ -323,3 +344,93 @@ def test_nested_change_of_a_mutable_dict_is_stored(storage, count):
         files[-1].options["tags"][0] = True
     assert statements == []
     assert storage.repository(File).get(count).options["tags"][0] is True
+
+
+@contextmanager
+def posts_of(storage, is_direct):
+    if is_direct:
+        yield storage.repository(Post)
+    else:
+        with storage.begin() as uow:
+            yield uow.repository(Post)
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+@pytest.mark.parametrize("event", ["before_insert", "before_flush"])
+def test_listener_sees_the_none_that_put_stores_instead_of_a_default(storage, event, is_direct):
+    seen = []
+
+    def fill_second(_mapper, _connection, post):
+        seen.append(post.title)
+        if post.id == 2:
+            post.title = "filled"
+
+    def fill_new(session, *_):
+        for post in session.new:
+            fill_second(None, None, post)
+
+    listener, target = (fill_second, Post) if event == "before_insert" else (fill_new, orm.Session)
+    with listening(event, listener, target), posts_of(storage, is_direct) as posts:
+        posts.put_many([Post(id=1, title=None), Post(id=2, title=None), Post(id=3)])
+    assert seen == [None, None, None]
+    assert [post.title for post in storage.repository(Post).list()] == [None, "filled", "untitled"]
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_put_that_loses_a_race_stores_a_listeners_edit_in_place_once(storage, engine, is_direct):
+    def append_and_race(_mapper, _connection, post):
+        post.log["events"].append("created")
+        if post.id == 1:
+            with engine.begin() as other:
+                other.exec_driver_sql("INSERT INTO posts (id) VALUES (1)")
+
+    with listening("before_insert", append_and_race, Post), posts_of(storage, is_direct) as posts:
+        posts.put_many([Post(id=number, log={"events": []}) for number in (1, 2)])
+    assert [post.log["events"] for post in storage.repository(Post).list()] == [[], ["created"]]
+
+
+@pytest.mark.parametrize("event", ["after_insert", "before_delete", "after_delete"])
+def test_computed_column_follows_the_sql_of_another_models_listener(storage, event):
+    def count_reply(_mapper, connection, _reply):
+        connection.exec_driver_sql("UPDATE posts SET replies = replies + 1")
+
+    def write(session):
+        post = session.get(Post, 1)
+        reply = session.get(Reply, 1)
+        post.title = "edited"
+        session.delete(reply)
+        session.add(Reply())
+        session.flush()
+        assert post.score == 10
+
+    storage.repository(Post).add(Post())
+    storage.repository(Reply).add(Reply())
+    with listening(event, count_reply, Reply), storage.begin() as uow:
+        run_on(uow.session, write)
+
+
+@pytest.mark.parametrize("name", ["body", "digest"])
+def test_binary_column_of_a_model_with_a_listener_refuses_text(storage, name):
+    posts = storage.repository(Post)
+    with listening("before_insert", lambda *_: None, Post):
+        with pytest.raises(InvalidInputError):
+            posts.add(Post(**{name: "\\x41"}))
+        posts.add_many([Post(**{name: value}) for value in (b"\0", b"a", None)])
+    assert [getattr(post, name) for post in posts.list()] == [b"\0", b"a", None]
+
+
+@pytest.mark.parametrize(("name", "value"), [("title", "a\0"), ("title", object()), ("log", {"a": {1}})], ids=type)
+def test_tracer_sees_the_error_of_a_value_that_a_listener_has_assigned(storage, name, value):
+    errors = []
+
+    def record(failure):
+        errors.append(failure.original_exception)
+
+    record.__module__ = "sentry_sdk.integrations.sqlalchemy"
+    with (
+        listening("before_insert", lambda _, __, post: setattr(post, name, value), Post),
+        listening("handle_error", record),
+        pytest.raises(MeshStorageError),
+    ):
+        storage.repository(Post).add(Post())
+    assert len(errors) == 1

@@ -206,6 +206,13 @@ LARGE_FLEET = f"""
 """
 
 
+def test_list_by_last_seen_accepts_sql_text_as_a_further_term(mesh_storage_url):
+    with MeshStorage.open(mesh_storage_url) as storage:
+        storage.nodes.add_many([Node(name=name, ip_address="::1") for name in "abc"])
+        nodes = storage.nodes.list(order_by=["last_seen", text("node_name DESC")], limit=2)
+    assert [node.name for node in nodes] == ["c", "b"]
+
+
 @pytest.fixture(scope="module")
 def large_fleet(mesh_storage_databases):
     """Yield the URLs of the owner, and of a role that sees half of the nodes. A quarter of the states have one time."""

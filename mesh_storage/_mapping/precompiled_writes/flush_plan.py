@@ -17,6 +17,7 @@ from sqlalchemy.orm import MANYTOONE, ONETOMANY, InstanceState, Mapper, Relation
 from sqlalchemy.orm.attributes import set_attribute
 
 from mesh_storage._adapters.sqlalchemy import events_of, originals_of
+from mesh_storage._adapters.sqlalchemy.explicit_nulls import has_explicit_nulls
 from mesh_storage._adapters.sqlalchemy.flush import get_deleted, get_flush_order, get_modified, get_new, mark_flushed
 from mesh_storage._adapters.sqlalchemy.flush_events import executing, reset_late_edits
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, is_query
@@ -187,7 +188,7 @@ class FlushPlan:
 
     def _add_new(self, state: _State) -> None:
         changes = self._admit(state)
-        if any(map(is_sql, map(type, state.dict.values()))):
+        if has_explicit_nulls(state) or any(map(is_sql, map(type, state.dict.values()))):
             raise _NotPlainError
         self._add_relationships(state, changes.plain)
         changes.new.append(state)

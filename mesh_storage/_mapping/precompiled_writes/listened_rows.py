@@ -6,7 +6,7 @@ A listener may have changed any object of the flush, so the changes are found on
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from sqlalchemy.orm import InstanceState, Session, UOWTransaction
+from sqlalchemy.orm import InstanceState, Mapper, Session, UOWTransaction
 
 from mesh_storage._adapters.sqlalchemy import events_of, originals_of
 from mesh_storage._adapters.sqlalchemy.flush_events import delete_with_events, save_with_events
@@ -90,7 +90,7 @@ class ListenedRows:
         expired: Sequence[str] = ()
         if isinstance(write, UpdateWrite):
             # A listener's own SQL may change the row again, after which the returned values would be wrong.
-            is_watched = events_of(mapper).after_update or has_after_flush_listeners(context.session)
+            is_watched = _has_later_listeners(context, mapper)
             expired = [*write.expired, *write.returned_early] if is_watched else write.list_expired(self._catalog)
         defaulted = write.list_defaulted()
         refreshed = [name for name in (*write.list_returned(), *defaulted) if name not in expired]
@@ -103,6 +103,17 @@ class ListenedRows:
                 emit_refresh(state, context, refreshed)
             if expired:
                 context.session.expire(state.obj(), expired)
+
+
+def _has_later_listeners(context: UOWTransaction, updated: Mapper[Any]) -> bool:
+    """Return whether a listener of any model in this flush may run after the UPDATEs of one model."""
+    for mapper in context.mappers:
+        events = events_of(mapper)
+        if events.after_insert or events.after_update or events.before_delete or events.after_delete:
+            return True
+        if mapper is not updated and (events.before_insert or events.before_update):
+            return True
+    return has_after_flush_listeners(context.session)
 
 
 def _can_insert(plain: PlainModel, rows: list[dict[str, Any]]) -> bool:

@@ -350,14 +350,17 @@ def _missing_columns(state: State) -> set[str]:
     return model_of(state.class_).columns.keys() - state.dict.keys()
 
 
-def make_none_explicit(entity: Any) -> None:
-    """Make `put` store None as NULL in application columns. A Session would otherwise apply the column default."""
-    model = model_of(entity.__class__)
-    attributes = instance_state(entity).dict
-    for name in preparer_of(model).explicit_nulls & attributes.keys():
-        column = model.columns[name]
-        if attributes[name] is None and (column.default is not None or column.server_default is not None):
-            attributes[name] = sa.sql.expression.cast(sa.null(), column.type)
+def find_explicit_nulls(entities: Iterable[Any]) -> dict[State, list[str]]:
+    """Return the attributes whose None `put` stores as NULL. A Session would apply their column defaults."""
+    nulls: dict[State, list[str]] = {}
+    for entity in entities:
+        model = model_of(entity.__class__)
+        state = instance_state(entity)
+        for name in preparer_of(model).explicit_nulls & state.dict.keys():
+            column = model.columns[name]
+            if state.dict[name] is None and (column.default is not None or column.server_default is not None):
+                nulls.setdefault(state, []).append(name)
+    return nulls
 
 
 def skip_moved_children(session: Session, given: Iterable[Any], reachable: Iterable[Any]) -> None:

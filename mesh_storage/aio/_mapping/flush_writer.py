@@ -7,8 +7,10 @@ from typing import Any
 
 from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 
-from mesh_storage._adapters.sqlalchemy import expunge_alone, originals_of
+from mesh_storage._adapters.sqlalchemy import events_of, expunge_alone, originals_of
+from mesh_storage._adapters.sqlalchemy.explicit_nulls import inserting_nulls
 from mesh_storage._mapping import mutation_tracking
+from mesh_storage._mapping.allowlist import has_insert_listener
 from mesh_storage._mapping.column_values import Names, find_differences, preparer_of, record_omitted
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.precompiled_writes.new_objects import are_constructed
@@ -28,6 +30,7 @@ from mesh_storage._mapping.session.put_targets import (
     skip_stored_links,
 )
 from mesh_storage._mapping.session.refreshing import list_unchanged_columns, load_columns
+from mesh_storage._mapping.session.shared_values import copy_shared_documents
 from mesh_storage.aio._mapping.statements import AsyncSessionCalls, fail_partial_call, naming_field
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._session.savepoint import savepoint
@@ -237,13 +240,14 @@ class AsyncFlushWriter[M]:
             stored.update(zip((id(entity) for entity, _ in locked), joined, strict=True))
 
         def insert(session: AsyncJoinedSession) -> None:
-            for entity in new:
-                attaching.make_none_explicit(entity)
-                attaching.prepare_new(session, entity)
-            if is_linked:
-                replace(session, new)
-            else:
-                session.write(new)
+            with inserting_nulls(attaching.find_explicit_nulls(new)):
+                for entity in new:
+                    _protect_documents(session, entity)
+                    attaching.prepare_new(session, entity)
+                if is_linked:
+                    replace(session, new)
+                else:
+                    session.write(new)
 
         for attempts_left in reversed(range(_PUT_ATTEMPTS)):
             deleted: list[M] = []
@@ -413,6 +417,17 @@ def _recording_omitted(entities: Sequence[Any]) -> Generator[None]:
     yield
     for entity, names in zip(entities, omitted, strict=True):
         record_omitted(instance_state(entity), names)
+
+
+def _protect_documents(session: AsyncJoinedSession, entity: Any) -> None:
+    """Give the listeners of an INSERT copies of the JSON values and arrays.
+
+    If `put` loses a race, a rollback restores the attributes, but cannot undo `entity.log.append(item)`. The next
+    attempt would store that item twice.
+    """
+    state = instance_state(entity)
+    if has_insert_listener(state.mapper) or events_of(session).before_flush:
+        copy_shared_documents(state, {id(value) for value in state.dict.values()})
 
 
 def _flag_untracked_documents(entity: Any, row: dict[str, Any]) -> None:

@@ -136,6 +136,15 @@ class AsyncListenerEvents:
 
         self.execute(b"", listeners, statement, _name_values(statement, parameter_sets), send)
 
+    def trace_failure(self, listeners: Listeners, batch: Batch, error: Exception) -> None:
+        """Show tracers a statement whose values could not be encoded, and raise that error."""
+
+        def fail(_statement: Statement, _parameters: object) -> Executed:
+            raise error
+
+        pending = batch.parameter_sets[len(batch.results) :]
+        self.execute(b"", listeners, batch.statement, _name_values(batch.statement, pending), fail)
+
     def forget_session_state(self) -> None:
         """Record that the server session is being reset.
 

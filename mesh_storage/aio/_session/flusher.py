@@ -238,8 +238,6 @@ class AsyncFlusher:
         """Send and fill the writes that `bind` returns, and return them."""
         try:
             writes = bind()
-        except InvalidInputError:
-            raise
         except Exception as error:
             raise report_conversion_error(self._transaction.pool.offline_engine, error) from error
         if writes:
