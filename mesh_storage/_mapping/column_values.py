@@ -42,7 +42,8 @@ def mark_replacements(new: Iterable[Any], deleted: Collection[Any]) -> None:
     if not deleted:
         return
     keys = {instance_state(entity).key for entity in deleted}
-    for state in map(instance_state, new):
+    for entity in new:
+        state = instance_state(entity)
         mapper: Any = state.mapper
         key = tuple(state.dict.get(name) for name in key_names(mapper.class_))
         # A `before_flush` listener may have yet to convert the key.
@@ -227,7 +228,7 @@ class WritePreparer[M]:
         model = self._model
         attribute_dicts = attributes_of(model.model, model.name, entities)
         # An object that is listed twice would be stored twice, under two different IDs.
-        if len(set(map(id, entities))) < len(entities):
+        if len({id(entity) for entity in entities}) < len(entities):
             raise InvalidInputError(f"entities must not contain the same {model.name} twice", field="entities")
         if len(attribute_dicts) > 1:
             for name in self.unbounded:
@@ -292,9 +293,9 @@ class WritePreparer[M]:
         """Like `list_omitted`, for constructed objects. Those with the same attributes share their result."""
         if self._unset_if_none or any("info" in vars(state) for state in states):
             return [self.list_omitted(cast("M", state.obj())) for state in states]
-        shapes = [*map(tuple, rows)]
+        shapes = [tuple(row) for row in rows]
         by_shape = {shape: self._model.columns.keys() - shape for shape in {*shapes}}
-        return [*map(by_shape.__getitem__, shapes)]
+        return [by_shape[shape] for shape in shapes]
 
     def duplicate_key(self, keys: Names) -> InvalidInputError:
         error = InvalidInputError(

@@ -61,7 +61,7 @@ class BatchLookup:
 
     def bind(self, keys: Sequence[Row]) -> Bound:
         """Return the statement for encoded keys."""
-        arrays = map(list, zip(*keys, strict=True))  # Each column of the key has one.
+        arrays = [list(column) for column in zip(*keys, strict=True)]  # Each column of the key has one.
         return self._query.bound(dict(zip(self._parameters, arrays, strict=True)))
 
     @staticmethod

@@ -29,7 +29,7 @@ def is_library_repository(kind: type) -> bool:
 def is_repository_class(given: object) -> bool:
     """Return whether this is a repository class of either API, possibly with type arguments."""
     kind = get_origin(given) or given
-    return isinstance(kind, type) and any(map(is_library_repository, kind.__mro__))
+    return isinstance(kind, type) and any(is_library_repository(base) for base in kind.__mro__)
 
 
 @cache
@@ -46,7 +46,7 @@ def describe_repository(given: Any, root: type) -> OwnRepository:
             f"in the same API; declare it as class {kind.__name__}({root.__name__}[YourModel])",
             field="model",
         )
-    base = next(filter(is_library_repository, kind.__mro__))
+    base = next(ancestor for ancestor in kind.__mro__ if is_library_repository(ancestor))
     model = _find_model(given, root, {}, kind)
     if not isinstance(model, type) or model is Any:
         raise InvalidInputError(

@@ -2,8 +2,6 @@
 
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from itertools import repeat
-from operator import attrgetter
 from typing import Any
 
 from sqlalchemy.dialects.postgresql import JSONB
@@ -21,7 +19,6 @@ from mesh_storage.models.inspection import attribute_names, columns_of, table_of
 # Use `clock_timestamp()`, because `now()` returns the transaction's start time. The call is wrapped in a subquery, so
 # that it is evaluated only once per statement. Citus also accepts the subquery form in an UPDATE.
 CLOCK_TIMESTAMP = "(SELECT clock_timestamp())"
-_VARS = attrgetter("__dict__")
 
 
 class TableStatements[M: Base]:
@@ -136,7 +133,8 @@ def attributes_of(model: Any, field: str, entities: list[Any]) -> list[dict[str,
         InvalidInputError: An object is not an instance of `model`, or belongs to a subclass with additional columns.
             The error names the field.
     """
-    for kind in set(map(type, entities)):
+    kinds: set[type] = {type(entity) for entity in entities}
+    for kind in kinds:
         if not issubclass(kind, model):
             raise InvalidInputError(f"a {model.__name__} is required, not {kind.__name__}", field=field)
         if (
@@ -149,12 +147,12 @@ def attributes_of(model: Any, field: str, entities: list[Any]) -> list[dict[str,
                 f"uow.repository({kind.__name__}) or uow.session instead",
                 field=field,
             )
-    return list(map(_VARS, entities))
+    return [entity.__dict__ for entity in entities]
 
 
 def values_of(name: str, attributes: list[dict[str, Any]]) -> list[Any]:
     """Return the value of one attribute for each object, or None where the attribute is not set."""
-    return list(map(dict[str, Any].get, attributes, repeat(name)))
+    return [values.get(name) for values in attributes]
 
 
 def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Written:

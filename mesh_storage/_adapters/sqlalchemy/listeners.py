@@ -118,7 +118,7 @@ class ListenerTracker:
     def has_connect_listeners(self) -> bool:
         """Return whether the application has a listener that may configure new connections."""
         events = self._engine.pool.dispatch
-        names = map(_name_of, (*events.first_connect, *events.connect))
+        names = (_name_of(listener) for listener in (*events.first_connect, *events.connect))
         return not all(name.startswith(("sqlalchemy.", _LIBRARY, *_OBSERVERS)) for name in names)
 
     def _read(self) -> Listeners:
@@ -134,9 +134,9 @@ class ListenerTracker:
                         reasons.setdefault(event, f"the {event} listener {name}")
         current = Listeners(
             by_event,
-            on_checkout=any(map(by_event.get, _CHECKOUT_EVENTS)),
-            on_transaction=any(map(by_event.get, _TRANSACTION_EVENTS)),
-            on_statement=any(map(by_event.get, _STATEMENT_EVENTS)),
+            on_checkout=any(by_event.get(event) for event in _CHECKOUT_EVENTS),
+            on_transaction=any(by_event.get(event) for event in _TRANSACTION_EVENTS),
+            on_statement=any(by_event.get(event) for event in _STATEMENT_EVENTS),
             per_caller=next(iter(reasons.values()), None),
             sets_state_at_checkout="checkout" in reasons or "engine_connect" in reasons,
             only_trace=all(_only_traces(listener) for event in _STATEMENT_EVENTS for listener in by_event[event]),

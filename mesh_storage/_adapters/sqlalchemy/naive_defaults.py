@@ -17,7 +17,7 @@ from mesh_storage.errors import InvalidInputError
 
 def check_time_zones(column: Column[Any], defaults: Iterable[object]) -> None:
     """Raise if one of the values that a column's `default` or `onupdate` has generated lacks a necessary time zone."""
-    naive = next(filter(_is_naive, defaults), None)
+    naive = next((value for value in defaults if _is_naive(value)), None)
     if naive is None or not _has_time_zone(column.type):
         return
     process = column.type.dialect_impl(dialect()).bind_processor(dialect())

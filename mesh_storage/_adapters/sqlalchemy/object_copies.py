@@ -63,7 +63,7 @@ def _copy_relationship(
     original = source.committed_state.get(name)
     if name in source.dict and not is_query(link):
         value = source.dict[name]
-        members = [*map(convert, collection_adapter(value))] if link.uselist else convert(value)
+        members = [convert(member) for member in collection_adapter(value)] if link.uselist else convert(value)
         set_committed_value(target.obj(), name, members)
     elif is_changed and link.uselist:  # A collection that is not loaded holds only its pending changes.
         change = RelationshipChange(source, link)
@@ -73,6 +73,6 @@ def _copy_relationship(
         RelationshipChange(target, link).replace(deleted, added, is_loaded=False)
         return
     if is_changed and link.uselist and not isinstance(original, LoaderCallableStatus):
-        target.committed_state[name] = [*map(convert, original or ())]
+        target.committed_state[name] = [convert(member) for member in original or ()]
     elif is_changed:
         target.committed_state[name] = convert(original)

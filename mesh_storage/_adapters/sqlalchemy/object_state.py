@@ -296,7 +296,7 @@ class RelationshipChange:
             return
         if isinstance(self._value, list):  # The caller may hold this collection.
             members: list[Any] = self._value  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
-            position = [*map(instance_state, members)].index(former)
+            position = [instance_state(member) for member in members].index(former)
             list.__setitem__(members, position, other.obj())  # pyright: ignore[reportUnknownMemberType]
         else:
             self._set([other if state is former else state for state in self.current])

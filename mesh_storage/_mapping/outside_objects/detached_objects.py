@@ -6,7 +6,6 @@ After `uow.nodes.update(node)` with an object from outside, or after `uow.sessio
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from operator import call
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -82,8 +81,8 @@ class DetachedObjects:
         for state in states:
             state.info[WAS_WATCHED] = True
         self.written.update(states)
-        self._scopes.on_rollback(partial(_discard, self.written, [*map(ref, states)]))
-        self._keep_alive(filter(get_documents, states))
+        self._scopes.on_rollback(partial(_discard, self.written, [ref(state) for state in states]))
+        self._keep_alive(state for state in states if get_documents(state))
 
     def _keep_alive(self, states: Iterable[_State]) -> None:
         self._with_documents.update((state, state.obj()) for state in states)
@@ -162,4 +161,6 @@ def _fingerprint_changes(state: _State) -> dict[str, bytes]:
 
 
 def _discard(states: WeakSet[_State], references: list[ref[_State]]) -> None:
-    states.difference_update(filter(None, map(call, references)))
+    for reference in references:
+        if (state := reference()) is not None:
+            states.discard(state)

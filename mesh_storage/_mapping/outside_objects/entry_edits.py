@@ -56,7 +56,7 @@ class EntryEdits:
         self._results.append(_Result(entries, values, fingerprint(values), self._transactions))
         self._size += _estimate_size(self._results[-1])
         if self._scopes.has_savepoint:
-            self._scopes.on_rollback(partial(self._discard_changes, [*map(ref, entries)]))
+            self._scopes.on_rollback(partial(self._discard_changes, [ref(entry) for entry in entries]))
         if self._size > self._sweep_threshold:
             self._sweep()
 
@@ -127,10 +127,12 @@ class EntryEdits:
             check_stored(entry)
         self._assigned.clear()
         # One comparison covers a whole result. Only a changed one has to be split, to find the entry for the error.
-        if not self._by_key and not any(map(_has_changed, self._results)):
+        if not self._by_key and not any(_has_changed(result) for result in self._results):
             return
         self._index()
-        for result in filter(_has_changed, self._list_indexed()):
+        for result in self._list_indexed():
+            if not _has_changed(result):
+                continue
             (entry,) = result.entries
             name = JSON_ATTRIBUTES[entry.__class__]
             state = instance_state(entry)
@@ -145,7 +147,7 @@ class EntryEdits:
         """Let the commit ignore the in-place changes of entries that a failed savepoint has read."""
         entries = (entry for reference in references if (entry := reference()) is not None)
         results = (self._find(entry.__class__, str(_get_key(entry))).get(id(entry)) for entry in entries)
-        _mark_changed_as_undone(filter(None, results))
+        _mark_changed_as_undone(result for result in results if result is not None)
 
     def _supersede(self, model: type, key: object, accepted: Collection[int]) -> None:
         """Record a write of a row, and accept the in-place changes of the entries with these `id()` values."""
@@ -187,9 +189,10 @@ class EntryEdits:
             if isinstance(kept, _Result):
                 self._results.append(kept)
             elif alive := [(entry, value) for reference, value in kept if (entry := reference()) is not None]:
-                entries, values = map(list, zip(*alive, strict=True))
+                entries = [entry for entry, _ in alive]
+                values = [value for _, value in alive]
                 self._results += _build_results(entries, values, form, transaction)
-        self._size = sum(map(_estimate_size, self._results))
+        self._size = sum(_estimate_size(result) for result in self._results)
         self._sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * self._size)
 
 
@@ -217,15 +220,20 @@ def _has_changed(result: _Result) -> bool:
 
 
 def _mark_changed_as_undone(results: Iterable[_Result]) -> None:
-    for result in filter(_has_changed, results):
-        for changed in filter(_has_changed, _split(result)):
-            (entry,) = changed.entries
-            mark_undone(instance_state(entry), JSON_ATTRIBUTES[entry.__class__])
+    for result in results:
+        if not _has_changed(result):
+            continue
+        for single in _split(result):
+            if _has_changed(single):
+                (entry,) = single.entries
+                mark_undone(instance_state(entry), JSON_ATTRIBUTES[entry.__class__])
 
 
 def _weaken(result: _Result) -> _Result | list[tuple[ref[Any], Any]]:
     """Return weak references to the entries with their values, or the result itself if it has a change to report."""
-    return result if _has_changed(result) else [*zip(map(ref, result.entries), result.values, strict=True)]
+    if _has_changed(result):
+        return result
+    return [(ref(entry), value) for entry, value in zip(result.entries, result.values, strict=True)]
 
 
 def _split(result: _Result) -> list[_Result]:

@@ -38,7 +38,7 @@ class RetriedValues:
             if self._assigned.get((state, name), value) != value:
                 raise _refuse(f"{state.class_.__name__}.{name}", "by another thread or task")
         # Only a further attempt shows whether the work has changed these values, or its caller.
-        if not self._seen.keys() >= {*map(id, objects.scopes.changed_in_place)}:
+        if any(id(value) not in self._seen for value in objects.scopes.changed_in_place):
             message = "an earlier attempt may have changed a JSON value in place; read the object inside the function"
             raise ConflictError(message, retryable=True)
 

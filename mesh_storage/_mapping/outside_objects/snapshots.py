@@ -134,11 +134,11 @@ class Scopes:
         """Like `restore_on_rollback` for many objects, and return their snapshots."""
         snapshots = self._open[-1].snapshots
         # Usually, a batch has only objects that were just constructed. It then needs no call for each of them.
-        if self._is_in_work is not None or (snapshots and any(map(snapshots.__contains__, states))):
+        if self._is_in_work is not None or (snapshots and any(state in snapshots for state in states)):
             for state in states:
                 self.restore_on_rollback(state, is_inserted=are_inserted)
             return [snapshots[state] for state in states]
-        taken = [*map(_take_snapshot, states)]
+        taken = [_take_snapshot(state) for state in states]
         for snapshot in taken:
             snapshot.has_joined = True
             snapshot.is_inserted = are_inserted
@@ -224,7 +224,8 @@ class Scopes:
             self._take_over((state, snapshot) for state, snapshot in snapshots if not snapshot.has_joined)
         joined = [(state, snapshot) for state, snapshot in snapshots if snapshot.has_joined]
         restored = self._restore(joined)
-        for state in map(instance_state, restored):
+        for entity in restored:
+            state = instance_state(entity)
             # A snapshot flags the values that were changed before it, so these were changed in the undone work.
             for name in set(_list_mutated(state)) - originals_of(state).keys():
                 mark_undone(state, name)
@@ -239,7 +240,8 @@ class Scopes:
         No event tells whether a value was changed before the savepoint or inside it, so neither change may be stored.
         """
         restored = self.undo(scope)
-        for state in map(instance_state, restored):
+        for entity in restored:
+            state = instance_state(entity)
             for name in _list_mutated(state):
                 mark_undone(state, name)
         return restored

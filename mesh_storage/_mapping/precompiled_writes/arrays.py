@@ -5,7 +5,6 @@ A flush needs several times the CPU time for the inserts, and sends one UPDATE f
 
 from collections.abc import Mapping, Sequence
 from functools import cache
-from operator import eq
 from typing import Any
 
 import sqlalchemy as sa
@@ -30,7 +29,7 @@ _MIN_CONSECUTIVE_IDS = 1000
 
 def insert(model: ModelInfo[Any], entities: Sequence[Any], *, skips_existing: bool = False) -> Bound:
     """Validate new objects, give them their ids, and return the statement that inserts them."""
-    rows = [*map(instance_dict, entities)]
+    rows = [instance_dict(entity) for entity in entities]
     keyless = [instance_state(entity) for entity in entities if entity.__dict__.get("id") is None]
     prefix = model.columns["id"].info.get("prefix", "mesh")
     are_many = len(keyless) >= _MIN_CONSECUTIVE_IDS
@@ -39,7 +38,7 @@ def insert(model: ModelInfo[Any], entities: Sequence[Any], *, skips_existing: bo
         set_generated(state, "id", new)
     columns = preparer_of(model).columns
     given = columns.required.union(*rows) & columns.writable
-    names = tuple(filter(given.__contains__, model.columns))
+    names = tuple(name for name in model.columns if name in given)
     return _insert(model, names, skips_existing=skips_existing).bound(_encode(model, names, rows))
 
 
@@ -56,7 +55,7 @@ def lock(model: ModelInfo[Any], rows: Sequence[Values]) -> Bound:
 
 def update(model: ModelInfo[Any], by: Names, rows: Sequence[Values]) -> Bound:
     """Return the statement that writes values to the rows with their ids, unless those have lost the key `by`."""
-    names = tuple(filter(rows[0].__contains__, model.columns))
+    names = tuple(name for name in model.columns if name in rows[0])
     return _update(model, names, by).bound(_encode(model, names, rows))
 
 
@@ -94,7 +93,10 @@ def _encode(model: ModelInfo[Any], names: Names, rows: Sequence[Values]) -> dict
             values = [] if values.count(None) == len(values) else values
         parameters[internal(name)] = values
     for pair in preparer.columns.differing:
-        if {*pair} <= {*names} and any(map(eq, *(parameters[internal(name)] for name in pair), strict=True)):
+        if not set(pair).issubset(names):
+            continue
+        firsts, seconds = (parameters[internal(name)] for name in pair)
+        if any(first == second for first, second in zip(firsts, seconds, strict=True)):
             for row in rows:
                 preparer.encode({name: row[name] for name in pair})
     return parameters

@@ -188,8 +188,12 @@ class FlushPlan:
 
     def _add_new(self, state: _State) -> None:
         changes = self._admit(state)
-        if has_explicit_nulls(state) or any(map(is_sql, map(type, state.dict.values()))):
+        if has_explicit_nulls(state):
             raise _NotPlainError
+        for value in state.dict.values():
+            kind: type = type(value)
+            if is_sql(kind):
+                raise _NotPlainError
         self._add_relationships(state, changes.plain)
         changes.new.append(state)
 
@@ -202,8 +206,9 @@ class FlushPlan:
         changes.deleted.append(state)
 
     def _add_relationships(self, state: _State, plain: PlainModel) -> None:
-        for name in filter(originals_of(state).__contains__, plain.links):
-            self._add_relationship(state, plain.links[name])
+        for name, link in plain.links.items():
+            if name in originals_of(state):
+                self._add_relationship(state, link)
 
     def _add_relationship(self, state: _State, link: RelationshipProperty[Any]) -> None:
         """Accept a changed relationship if it only connects new objects with their parents."""
@@ -242,11 +247,11 @@ class FlushPlan:
             changes.edited.sort(key=_get_key)
             changes.deleted.sort(key=_get_key)
             for state in changes.new:
-                key = tuple(map(state.dict.get, model.keys))
+                key = [state.dict.get(name) for name in model.keys]
                 missing = {name for name, value in zip(model.keys, key, strict=True) if value is None}
                 if any((state, name) not in linked for name in missing - plain.generated_keys):
                     raise _NotPlainError
-                if not missing and model.mapper.identity_key_from_primary_key(key) in self._session.identity_map:
+                if not missing and model.mapper.identity_key_from_primary_key(tuple(key)) in self._session.identity_map:
                     raise _NotPlainError
         except TypeError as error:
             raise _NotPlainError from error

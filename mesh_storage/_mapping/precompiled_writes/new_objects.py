@@ -5,7 +5,6 @@ A function that finds an unusual or invalid value only says so. The flush then h
 
 from collections.abc import Collection, Sequence
 from enum import Enum
-from itertools import chain
 from types import NoneType
 from typing import Any
 
@@ -33,12 +32,16 @@ type _State = InstanceState[Any]
 
 def are_constructed(model: ModelInfo[Any], states: Sequence[_State], rows: Sequence[Values]) -> bool:
     """Return whether these are new objects of exactly this model, with nothing but plain values for their columns."""
-    return (
-        all(state.class_ is model.model and not (state.key or state.session_id) for state in states)
-        and all(map(model.has_only_columns, rows))
-        and not any(map(is_sql, {*map(type, chain.from_iterable(map(dict[str, Any].values, rows)))}))
-        and not (model.documents and any(map(get_documents, states)))
-    )
+    for state in states:
+        if state.class_ is not model.model or state.key or state.session_id:
+            return False
+    for row in rows:
+        if not model.has_only_columns(row):
+            return False
+    kinds: set[type] = {type(value) for row in rows for value in row.values()}
+    if any(is_sql(kind) for kind in kinds):
+        return False
+    return not (model.documents and any(get_documents(state) for state in states))
 
 
 def are_valid(plain: PlainModel, rows: list[Values]) -> bool:
@@ -54,7 +57,7 @@ def are_valid(plain: PlainModel, rows: list[Values]) -> bool:
             if not is_small_builtin(values) and not jsonb.are_valid(values):
                 return False
             continue
-        kinds = {*map(type, values)}
+        kinds: set[type] = {type(value) for value in values}
         if NoneType in kinds:
             if name in plain.required:
                 return False
@@ -92,7 +95,7 @@ def copy_stored(model: ModelInfo[Any], states: Sequence[_State], rows: list[Valu
         copies = [*copy_objects(states).values()]
     else:
         copies = model.build([*zip(*(values_of(name, rows) for name in model.columns), strict=True)])
-    _copy_mutable_values(model, [*map(instance_state, copies)])
+    _copy_mutable_values(model, [instance_state(copied) for copied in copies])
     return copies
 
 

@@ -61,7 +61,7 @@ class PlainModel:
         self.extends_defaults = any(_has_server_value(column) for column in _list_added_columns(model))
         """Whether a subclass adds a column that the server fills in. A flush then returns only those of the base."""
         self._children = {name for name, link in self.links.items() if link.direction is not MANYTOONE}
-        self._follows_deletions = any(map(_follows_deletion, self.links.values()))
+        self._follows_deletions = any(_follows_deletion(link) for link in self.links.values())
 
     def has_delete_listeners(self) -> bool:
         events = events_of(self.model.mapper)

@@ -90,7 +90,8 @@ class Put:
             self.stored[number] = row
             self.results[number] = row | changed
             if changed:
-                changes.append(Change(tuple(map(row.get, model.keys)), self.results[number], frozenset(changed)))
+                key = tuple(row.get(name) for name in model.keys)
+                changes.append(Change(key, self.results[number], frozenset(changed)))
         return changes
 
 
@@ -123,12 +124,14 @@ def encode_keys(model: ModelInfo[Any], names: Names, rows: list[Values]) -> list
 
 def describe_keys(model: ModelInfo[Any], names: Names, sent: list[list[Any]]) -> list[str]:
     """Return a text for each key. Equal keys have the same one, and concurrent calls insert in their order."""
-    codecs = map(model.values.__getitem__, names)
-    normalized = (
-        values if codec.is_sent_unchanged else map(codec.canonical, values)
-        for codec, values in zip(codecs, sent, strict=True)
-    )
-    return [*map(repr, map(list, zip(*normalized, strict=True)))]
+    normalized: list[list[Any]] = []
+    for name, values in zip(names, sent, strict=True):
+        codec = model.values[name]
+        if codec.is_sent_unchanged:
+            normalized.append(values)
+        else:
+            normalized.append([codec.canonical(value) for value in values])
+    return [repr(list(key)) for key in zip(*normalized, strict=True)]
 
 
 def bind_search(model: ModelInfo[Any], names: Names, sent: list[list[Any]], *, locks: bool) -> Bound:

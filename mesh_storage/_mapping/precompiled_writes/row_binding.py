@@ -6,8 +6,8 @@ A row is a dict from attribute names to values, usually an object's `__dict__`. 
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
-from itertools import chain, groupby, repeat
-from operator import is_not, itemgetter
+from itertools import groupby, repeat
+from operator import itemgetter
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -68,7 +68,7 @@ class Write(Batch):
         if compiled.version is not None:
             former = values[compiled.conditions[-1]] if keys else repeat(None, len(rows))
             generate: Any = compiled.model.mapper.version_id_generator
-            self._generated[compiled.version] = [*map(generate, former)]
+            self._generated[compiled.version] = [generate(version) for version in former]
         super().__init__(compiled.statement, compiled.bind(values | self._generated, len(rows)))
 
     def check(self) -> None:
@@ -99,11 +99,9 @@ class Write(Batch):
         for position, (name, read) in enumerate(self._compiled.returned.items()):
             if name in self._compiled.matched_keys:
                 continue
-            values = map(itemgetter(position), results)
-            if read is not None:
-                values = map(read, values)
-            for row, value in zip(self.rows, values, strict=True):
-                row[name] = value
+            for row, result in zip(self.rows, results, strict=True):
+                value = result[position]
+                row[name] = value if read is None else read(value)
 
 
 class InsertWrite(Write):
@@ -121,7 +119,7 @@ class InsertWrite(Write):
         parts = split_rows(zip(*self.parameter_sets, strict=True))
         if len(parts) > 1 and self._refers_ahead():
             parts = [slice(None)]
-        return [*map(self._join, parts)]
+        return [self._join(part) for part in parts]
 
     def _refers_ahead(self) -> bool:
         model = self._insert.model
@@ -133,7 +131,7 @@ class InsertWrite(Write):
         joined.rows = self.rows[part]
         joined._generated = {parameter: values[part] for parameter, values in self._generated.items()}  # noqa: SLF001
         joined._is_joined = True  # noqa: SLF001
-        values = [*chain.from_iterable(self.parameter_sets[part])]
+        values = [value for parameters in self.parameter_sets[part] for value in parameters]
         Batch.__init__(joined, self._insert.repeat_row(len(joined.rows)), [values])
         return joined
 
@@ -154,7 +152,8 @@ class InsertWrite(Write):
         positions = [[*self._insert.returned].index(name) for name in model.keys]
         if self._insert.has_generated_key:  # The sequence has numbered the rows in ascending order.
             return sorted(results, key=itemgetter(*positions))
-        stored = _normalize_keys(model, [map(itemgetter(position), results) for position in positions])
+        key_columns = [[result[position] for result in results] for position in positions]
+        stored = _normalize_keys(model, key_columns)
         by_key = dict(zip(stored, results, strict=True))
         try:
             return [by_key[key] for key in _normalize_keys(model, [values_of(name, self.rows) for name in model.keys])]
@@ -211,15 +210,15 @@ def bind_inserts(plain: PlainModel, rows: list[Values]) -> list[InsertWrite]:
     if len(rows) == 1:
         return [InsertWrite(compile_insert(plain, plain.list_inserted(rows[0]), is_for_many=False), rows)]
     # For each column with a default, list which rows have their own value. Rows with equal flags have the same SQL.
-    flags: list[Iterable[bool]] = []
+    flags: list[list[bool]] = []
     for name in plain.defaulted:
         if name in plain.storing_none:
             flags.append([name in row for row in rows])
         else:
-            flags.append(map(is_not, values_of(name, rows), repeat(None)))
+            flags.append([row.get(name) is not None for row in rows])
     writes: list[InsertWrite] = []
     for _, pairs in groupby(zip(zip(*flags, strict=True), rows, strict=True), itemgetter(0)):
-        group = [*map(itemgetter(1), pairs)]
+        group = [row for _, row in pairs]
         compiled = compile_insert(plain, plain.list_inserted(group[0]), is_for_many=len(group) > 1)
         size = min(MAX_INSERTED_ROWS, MAX_INSERTED_VALUES // (len(compiled.statement.numbered.formats) or 1))
         for start in range(0, len(group), size):
@@ -241,10 +240,12 @@ def bind_deletes(plain: PlainModel, states: list[InstanceState[Any]]) -> DeleteW
 
 def _normalize_keys(model: ModelInfo[Any], columns: Sequence[Iterable[Any]]) -> Iterator[Identity]:
     """Combine the values of each key column into keys, in which a UUID is never text."""
-    parts = (
-        map(_parse_uuid, values) if isinstance(column.type, Uuid) else values
-        for column, values in zip(model.mapper.primary_key, columns, strict=True)
-    )
+    parts: list[Iterable[Any]] = []
+    for column, values in zip(model.mapper.primary_key, columns, strict=True):
+        if isinstance(column.type, Uuid):
+            parts.append(_parse_uuid(value) for value in values)
+        else:
+            parts.append(values)
     return zip(*parts, strict=True)
 
 

@@ -30,7 +30,7 @@ _JSON_CONTAINERS = {dict, list}
 
 def is_plain_json(column: sa.Column[Any], values: Iterable[object]) -> bool:
     """Return whether these are dicts and lists for a JSON column. Binding validates them if they are small."""
-    return _is_json(column) and _JSON_CONTAINERS.issuperset(map(type, values))
+    return _is_json(column) and all(type(value) in _JSON_CONTAINERS for value in values)
 
 
 @cache
@@ -58,7 +58,7 @@ class Parameter:
         # psycopg encodes one value at a time, which is slower. However, it needs no memory for the others' strings.
         if is_plain_json(self.column, values) and (written := jsonb.write_small(values)):
             return written.texts
-        return [*map(self._process, values)]
+        return [self._process(value) for value in values]
 
 
 class RowStatement:
@@ -200,7 +200,7 @@ class Insert(RowStatement):
         """Return whether each row that an INSERT of several rows returns can be paired with its object."""
         model = self.model
         if not self.has_generated_key:
-            return all(map(_identifies_result, model.mapper.primary_key))
+            return all(_identifies_result(column) for column in model.mapper.primary_key)
         # The server generates the keys, which tell the order of the rows only if they are ascending integers.
         key: Any = model.table.autoincrement_column
         if len(model.keys) > 1 or key is None or not isinstance(key.type, sa.Integer):
@@ -218,7 +218,7 @@ class Insert(RowStatement):
         model = self.model
         if not values:  # VALUES needs at least one column.
             values = {model.mapper.primary_key[0]: sa.literal_column("DEFAULT")}
-        names = ", ".join(map(quoting.format_column, values))
+        names = ", ".join(quoting.format_column(column) for column in values)
         returned = ", ".join(quoting.format_column(model.columns[name]) for name in self.returned)
         self._head = f"INSERT INTO {quoting.format_table(model.table)} ({names}) VALUES "
         self._row = self._render(sa.tuple_(*values.values()))

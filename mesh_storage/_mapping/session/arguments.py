@@ -34,8 +34,9 @@ class Arguments:
     ) -> None:
         self._session = session
         self._objects = objects
-        self._roots = {*map(instance_state, entities)}
-        reachable = attaching.traverse(session, [*map(instance_state, entities)])
+        roots = [instance_state(entity) for entity in entities]
+        self._roots = set(roots)
+        reachable = attaching.traverse(session, roots)
         self._outside = {state: changes for state, changes in reachable.items() if state.session is not session}
         """The objects to copy, each with its loaded or changed relationships."""
         self.doubtful = list_doubtful(objects, outdated, self._outside)
@@ -62,7 +63,7 @@ class Arguments:
     def show_results(self) -> None:
         """After the write, give the caller's objects their keys, versions and other stored values."""
         session = self._session
-        self._objects.scopes.forget(map(instance_state, self._copies.values()))
+        self._objects.scopes.forget(instance_state(copied) for copied in self._copies.values())
         # Leave those related objects as they are that the call has only passed through.
         changes = [change for group in self._outside.values() for change in group]
         affected = self._roots.union(*(change.added for change in changes), *(change.deleted for change in changes))
@@ -70,7 +71,7 @@ class Arguments:
         related = [LoadedRelationships(state.obj()) for state in written if self._are_related]
         # From here on, an edit of the caller's object must not reach the session's through a shared value.
         for state, copied in self._copies.items():
-            copy_shared_documents(instance_state(copied), {*map(id, state.dict.values())})
+            copy_shared_documents(instance_state(copied), {id(value) for value in state.dict.values()})
             copy_assigned_labels(copied)
         for state in written:
             key = instance_state(self._copies[state]).key

@@ -67,7 +67,7 @@ def attach(
 
     `skips_parents` leaves out the unchanged parents, which concurrent direct calls may share.
     """
-    roots = [*map(instance_state, entities)]
+    roots = [instance_state(entity) for entity in entities]
     reachable = traverse(session, roots)
     needed = _list_needed(reachable, roots) if skips_parents else reachable
     # Choose the representative of each row. The session refers to its objects only weakly, and a garbage collection may
@@ -75,7 +75,9 @@ def attach(
     chosen: dict[Any, State] = {state.key or state: state for state in reversed(roots)}
     representatives: dict[State, State] = {}
     held = {state: session.identity_map.get(state.key) for state in reachable if state.key is not None}
-    for state in filter(needed.__contains__, reachable):
+    for state in reachable:
+        if state not in needed:
+            continue
         known = held.get(state)
         if known is not None:
             representatives[state] = instance_state(known)
@@ -94,7 +96,7 @@ def attach(
     given = {*roots}
     copies = [(state.obj(), first.obj()) for state, first in duplicates.items() if state.modified or state in given]
     if duplicates:  # The session's own changed objects may refer to a duplicate too.
-        own = map(instance_state, [*session.new, *session.dirty])
+        own = [instance_state(entity) for entity in (*session.new, *session.dirty)]
         duplicates.merge([*changes, *(change for state in own for change in RelationshipChange.find_all(state))])
 
     if any(change.deleted for change in changes):
@@ -108,7 +110,8 @@ def attach(
     else:
         # Name the detached objects too, because the session's own object for a row may not have loaded the children
         # that the caller has edited.
-        session.add_all([state.obj() for state in dict.fromkeys((*map(representatives.__getitem__, roots), *detached))])
+        named = [representatives[root] for root in roots] + detached
+        session.add_all([state.obj() for state in dict.fromkeys(named)])
         # SQLAlchemy's cascade misses what a backref has added to a collection that is not loaded.
         session.add_all([state.obj() for state in representatives.values() if state.transient])
     return copies, detached
@@ -232,7 +235,8 @@ def list_linked_by_backrefs(session: Session, entities: Iterable[Any]) -> list[A
     SQLAlchemy does not cascade along a backref, and a flush would leave such an object out with only a warning.
     """
     linked: list[State] = []
-    for state in map(instance_state, entities):
+    for entity in entities:
+        state = instance_state(entity)
         if state.session is session:
             for link in state.mapper.relationships:
                 is_used = link.key in state.dict or link.key in originals_of(state)
@@ -368,9 +372,10 @@ def skip_moved_children(session: Session, given: Iterable[Any], reachable: Itera
 
     A repository may see each side of a move in a separate call, whose flush would orphan or delete such a row.
     """
-    requested = set(map(instance_state, given))
+    requested = {instance_state(entity) for entity in given}
     removals = defaultdict[RelationshipProperty[Any], dict[RelationshipChange, list[State]]](dict)
-    for state in map(instance_state, reachable):
+    for entity in reachable:
+        state = instance_state(entity)
         for change in RelationshipChange.find_all(state):
             if change.relationship.direction is ONETOMANY and state.has_identity:
                 orphans = [child for child in change.deleted if parents_of(child).get(id(change.relationship)) is False]

@@ -185,11 +185,12 @@ def _can_load_together(state: _State, link: RelationshipProperty[Any]) -> bool:
 def _add_hidden_members(outdated: OutdatedObjects, former: dict[Loaded, list[Any]]) -> None:
     """Keep the former children that a filter of the Session now hides, such as soft-deleted ones, if they are left."""
     hidden = {
-        pair: {*map(instance_state, members)} - list_members([pair])
+        pair: {instance_state(member) for member in members} - list_members([pair])
         for pair, members in former.items()
         if pair[1].uselist
     }
-    gone = {*map(instance_state, outdated.refresh_columns({member for group in hidden.values() for member in group}))}
+    all_hidden = {member for group in hidden.values() for member in group}
+    gone = {instance_state(entity) for entity in outdated.refresh_columns(all_hidden)}
     for (state, link), members in hidden.items():
         if remaining := [member.obj() for member in members - gone if member.persistent]:
             set_committed_value(state.obj(), link.key, [*list_related(state.dict, link), *remaining])

@@ -47,14 +47,14 @@ def check_flush(session: Session, outdated: OutdatedObjects, changed: list[Any],
     Raises:
         ConflictError: A column that the flush writes, or the parent of an object that it deletes, has changed.
     """
-    dirty = [*map(instance_state, changed)]
+    dirty = [instance_state(entity) for entity in changed]
     if outdated.columns:
-        parents = [*map(instance_state, session.new), *dirty]
+        parents = [instance_state(entity) for entity in session.new] + dirty
         dirty += _flag_added_children(outdated, _list_child_changes(parents))
 
     # Collect what the flush relies on: the former values of the changed columns, the parents of the deleted objects,
     # and that a removed child still belongs to the collection.
-    deletions = [*map(instance_state, deleted)]
+    deletions = [instance_state(entity) for entity in deleted]
     read_values = {state: list_read_values(state, outdated) for state in dirty if state in outdated.unverified}
     parent_keys = {state: _list_parent_keys(state, outdated) for state in deletions if state in outdated.unverified}
     changes = _list_child_changes(outdated.relationships.intersection([*dirty, *deletions]))

@@ -78,7 +78,7 @@ class QueryFilters:
         A filter replaces only the former one for the same relationship or model, so an unrelated one widens nothing.
         """
         new = [option for option in self._options if _get_filtered_entity(option) and option.propagate_to_loaders]
-        entities = {*map(_get_filtered_entity, new)}
+        entities = {_get_filtered_entity(option) for option in new}
 
         def combine(former: tuple[Any, ...]) -> tuple[Any, ...]:
             return (*(option for option in former if _get_filtered_entity(option) not in entities), *new)
@@ -155,7 +155,8 @@ def find_filters(loaded: Iterable[Loaded]) -> dict[Loaded, LoadFilter]:
         load_filter = _recorded.get(state, {}).get(link.key)
         if load_filter is None:
             options, path = get_load_options(state)
-            if (key := tuple(map(id, options))) not in queries:
+            key = tuple(id(option) for option in options)
+            if key not in queries:
                 queries[key] = QueryFilters(options)
             load_filter = queries[key].choose(link, path)
         found[state, link] = _add_members((state, link), load_filter)
@@ -167,7 +168,8 @@ def _add_members(loaded: Loaded, load_filter: LoadFilter) -> LoadFilter:
         return load_filter
     state, link = loaded
     current = (instance_state(member).key for member in list_related(state.dict, link))
-    return LoadFilter(members=tuple(filter(None, dict.fromkeys((*load_filter.members, *current)))))
+    keys = dict.fromkeys((*load_filter.members, *current))
+    return LoadFilter(members=tuple(key for key in keys if key is not None))
 
 
 def _get_filtered_entity(option: Any) -> Any:

@@ -113,7 +113,8 @@ class OutdatedObjects:
         for state in list_with_parents(states):
             parents_of(state).clear()
         # A custom type may hold a value that can be changed in place. The comparison then needs its form as of now.
-        for mapper, group in group_by_mapper(states, filter(_prepare_checks, mappers)):
+        with_custom_types = (mapper for mapper in mappers if _prepare_checks(mapper))
+        for mapper, group in group_by_mapper(states, with_custom_types):
             for state, name in product(group, _prepare_checks(mapper)):
                 value = state.dict.get(name)
                 if _needs_fingerprint(state, name):
@@ -129,7 +130,8 @@ class OutdatedObjects:
 
     def mark_all_unverified(self) -> None:
         """Make a later write compare the objects that closing the session is about to detach."""
-        self.unverified.update(dict.fromkeys(map(instance_state, self._session.identity_map.values()), _NO_NAMES))
+        for entity in self._session.identity_map.values():
+            self.unverified[instance_state(entity)] = _NO_NAMES
 
     def mark_outdated(self, states: Collection[_State], *, needs_check: bool = False) -> None:
         """Mark objects that this transaction has not read as outdated, and with `needs_check`, as unverified too."""
@@ -141,7 +143,9 @@ class OutdatedObjects:
     def mark_current(self, states: Collection[_State]) -> None:
         """Record that these objects were just refreshed. A column with a pending change stays unverified."""
         self.columns.difference_update(states)
-        for state in filter(self.unverified.__contains__, states):
+        for state in states:
+            if state not in self.unverified:
+                continue
             if originals_of(state) or mutation_tracking.changed_since_read(state):
                 self.mark_verified(state, list_unchanged_columns(state))
             else:
@@ -213,7 +217,7 @@ class OutdatedObjects:
             return []
         with self.refreshing(), self.comparing_versions(states):
             gone = load_columns(self._session, entities, list_unchanged_columns)
-        self.mark_current(states - {*map(instance_state, gone)})
+        self.mark_current(states - {instance_state(entity) for entity in gone})
         return gone
 
     def refresh_keeping_versions(self, states: set[_State], stale: StaleVersions | None = None) -> None:
@@ -296,7 +300,8 @@ class OutdatedObjects:
             return
         stale = StaleVersions()
         others: set[_State] = set()
-        for own, group in group_by_mapper(versions, filter(_list_other_classes, list_mappers(versions))):
+        with_other_classes = [mapper for mapper in list_mappers(versions) if _list_other_classes(mapper)]
+        for own, group in group_by_mapper(versions, with_other_classes):
             for state, mapper in product(group, _list_other_classes(own)):
                 other = self._session.identity_map.get(mapper.identity_key_from_primary_key(state.identity or ()))
                 if other is not None and (other_state := instance_state(other)) not in versions:
@@ -366,5 +371,5 @@ def _before_replacement(link: RelationshipProperty[Any], state: _State, members:
         return
     current = list_related(state.dict, link)
     # `host.disks += [disk]` appends, and then assigns the collection to itself.
-    if link.key not in originals_of(state) or [*map(id, members)] != [*map(id, current)]:
+    if link.key not in originals_of(state) or [id(member) for member in members] != [id(member) for member in current]:
         outdated.remember_removed((state, link), current)

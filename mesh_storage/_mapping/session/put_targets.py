@@ -218,9 +218,11 @@ def _find_rows(
     session: Session, entities: list[Any], by: Names, keys: Sequence[dict[str, Any]] = (), *, lock: bool
 ) -> list[Found]:
     """Pair each object with the row that has its values for `by`, or else with an empty dict."""
-    values = [[source.get(name) for name in by] for source in keys or map(vars, entities)]
+    sources = keys or [vars(entity) for entity in entities]
+    values = [[source.get(name) for name in by] for source in sources]
     rows: dict[int, Any] = {}
-    for class_ in dict.fromkeys(map(type, entities)):
+    classes: list[type] = [type(entity) for entity in entities]
+    for class_ in dict.fromkeys(classes):
         numbers = [number for number, entity in enumerate(entities) if type(entity) is class_]
         found = _search(session, model_of(class_), by, [values[number] for number in numbers], lock=lock)
         rows.update(zip(numbers, found, strict=True))
@@ -334,7 +336,10 @@ def _fits_array(model: ModelInfo[Any], name: str, values: Sequence[Any]) -> bool
 def _join_arrays(model: ModelInfo[Any], names: Names, columns: dict[str, Any]) -> Any:
     labels = {name: internal("key", number) for number, name in enumerate(columns)}
     codecs = model.values
-    arrays = [codecs[name].array(labels[name], [*map(codecs[name].send, columns[name])]) for name in columns]
+    arrays: list[Any] = []
+    for name, values in columns.items():
+        codec = codecs[name]
+        arrays.append(codec.array(labels[name], [codec.send(value) for value in values]))
     given = sa.func.unnest(*arrays).table_valued(*labels.values(), with_ordinality=NUMBER).render_derived()
     received = {name: codecs[name].received(given.c[labels[name]]) for name in columns}
     has_key = sa.and_(*(getattr(model.model, name) == received.get(name) for name in names))

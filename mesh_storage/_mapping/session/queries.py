@@ -64,7 +64,8 @@ class SessionQueries:
         """Keep the filters of the relationships that SQLAlchemy is about to expire, and return them."""
         if not self._has_filters:
             return {}
-        filters = find_filters(list_loaded(filter(has_filters, map(instance_state, entities))))
+        states = (instance_state(entity) for entity in entities)
+        filters = find_filters(list_loaded(state for state in states if has_filters(state)))
         for pair, load_filter in filters.items():
             record_expiry(pair, load_filter)
             self._outdated.relationships.add(pair[0])  # A deletion has to load the other children too.
@@ -131,7 +132,7 @@ class SessionQueries:
     def _execute_and_refresh(self, executed: ORMExecuteState, filters: QueryFilters) -> Any:
         """Let a query load the outdated relationships itself, as after an expiry, and then refresh the rest."""
         outdated = self._outdated
-        has_expressions = any(map(loads_expression, options_of(executed.statement)))
+        has_expressions = any(loads_expression(option) for option in options_of(executed.statement))
         seen = _SeenObjects(outdated, filters, has_expressions)
         try:
             with outdated.refreshing(), watching_lookups(self._session, seen.add):
@@ -207,7 +208,7 @@ class _SeenObjects:
             self._unloaded.unload(pair for pair in list_loaded([state]) if self._filters.may_load(pair[1]))
         # A query keeps the loaded value of a `with_expression` attribute, so take that away too.
         if self._has_expressions and state in self._outdated.columns:
-            names = {column.key for column in filter(is_query_expression, state.mapper.column_attrs)}
+            names = {column.key for column in state.mapper.column_attrs if is_query_expression(column)}
             self._expressions += [(state.dict, name, state.dict.pop(name)) for name in names & state.dict.keys()]
         self.known[state] = {link.key: state.dict[link.key] for _, link in list_loaded([state])}
 

@@ -120,8 +120,8 @@ def _keep_or_retire(entity: Any, link: RelationshipProperty[Any], former: Any) -
     """Give an object its former collection back if a reload has found the same members. Otherwise, retire that one."""
     attributes = entity.__dict__
     members = list_related(attributes, link)
-    before = [*map(id, list_related({link.key: former}, link))]
-    now = [*map(id, members)]
+    before = [id(member) for member in list_related({link.key: former}, link)]
+    now = [id(member) for member in members]
     has_same_keys = not hasattr(former, "keys") or former.keys() == attributes[link.key].keys()
     has_same_members = before == now if link.order_by else {*before} == {*now}
     if has_same_keys and has_same_members:
@@ -129,6 +129,7 @@ def _keep_or_retire(entity: Any, link: RelationshipProperty[Any], former: Any) -
         return
     retire(former)
     # SQLAlchemy makes a child an orphan only if it leaves the parent that last appended it.
-    for parents in map(parents_of, map(instance_state, members)):
+    for member in members:
+        parents = parents_of(instance_state(member))
         if (parent := parents.get(id(link))) and link.key not in originals_of(parent):
             del parents[id(link)]

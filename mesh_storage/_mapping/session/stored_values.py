@@ -76,7 +76,8 @@ class StoredValues:
 
     def remember_committed_versions(self, states: Collection[_State], mappers: Iterable[Mapper[Any]]) -> None:
         """Record the objects' version counters right after a commit, when none of them can be rolled back."""
-        for mapper, group in group_by_mapper(states, filter(_name_counter, mappers)):
+        with_counters = [mapper for mapper in mappers if _name_counter(mapper)]
+        for mapper, group in group_by_mapper(states, with_counters):
             name = _name_counter(mapper) or ""
             self._committed.update((state, state.dict.get(name)) for state in group)
             self.is_used = True
@@ -84,7 +85,8 @@ class StoredValues:
     def remember_before_write(self, entities: Iterable[Any]) -> None:
         """Remember the stored values of objects that are about to be written or refreshed."""
         self.is_used = self._has_flushed = True
-        for state in map(instance_state, entities):
+        for entity in entities:
+            state = instance_state(entity)
             stored = state.dict | originals_of(state) | _list_former_documents(state)
             for name in stored.keys() - _list_columns(state.manager.mapper):
                 del stored[name]
@@ -117,7 +119,8 @@ class StoredValues:
         """
         if is_final:
             self.void_unconfirmed_versions(entities)
-        for state in map(instance_state, entities):
+        for entity in entities:
+            state = instance_state(entity)
             attributes = state.dict
             values = {name: attributes[name] for name in attributes.keys() & state.mapper.column_attrs.keys()}
             for link in list_loadable(state.mapper):
@@ -171,7 +174,8 @@ class StoredValues:
 
     def void_unconfirmed_versions(self, entities: Iterable[Any]) -> None:
         """Give version 0 to the objects whose version is being rolled back, because another writer may get it next."""
-        for state in map(instance_state, entities):
+        for entity in entities:
+            state = instance_state(entity)
             name = _name_counter(state.mapper)
             if name and name in state.dict:
                 stored = self._before_write.get(state, {})

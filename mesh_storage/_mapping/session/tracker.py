@@ -16,8 +16,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import date, datetime
 from decimal import Decimal
 from functools import cache, partial
-from itertools import compress, filterfalse, repeat
-from operator import attrgetter, call, is_not
 from typing import Any
 from uuid import UUID
 
@@ -72,7 +70,6 @@ _MIN_SCANNED = 4
 _SCALARS = {str, int, float, bool, bytes, type(None), Decimal, UUID, date, datetime}
 _NO_OP = nullcontext()
 type _State = InstanceState[Any]
-_get_reference = attrgetter("obj")
 
 
 class SessionTracker:
@@ -117,7 +114,7 @@ class SessionTracker:
             names = self._add_model(state.mapper)
         if not names:
             return
-        recorded = names if refreshed is None else filter(refreshed.__contains__, names)
+        recorded = names if refreshed is None else [name for name in names if name in refreshed]
         documents = record_documents(state, recorded)
         if not documents:
             return
@@ -141,7 +138,7 @@ class SessionTracker:
             self._add_model(mapper)
         if mapper in self.plain_mappers:
             return
-        tracked = [*filter(get_documents, states)]
+        tracked = [state for state in states if get_documents(state)]
         self.has_documents |= bool(tracked)
         self._kept.update(zip(tracked, _get_objects(tracked), strict=True))
         self.sharing.unexplored.update(tracked)
@@ -209,9 +206,9 @@ class SessionTracker:
         self._kept.clear()
         if collects:
             gc.collect()
-        entities = _get_objects(states)
-        is_alive = map(is_not, entities, repeat(None))
-        self._kept.update(compress(zip(states, entities, strict=True), is_alive))
+        for state in states:
+            if (entity := state.obj()) is not None:
+                self._kept[state] = entity
         if self._reporting:
             self._reporting.intersection_update(self._kept.keys())
         self._commits_until_sweep = _COMMITS_PER_SWEEP
@@ -237,7 +234,7 @@ class SessionTracker:
             return []
         states: Collection[_State] = self._kept
         if self._reporting:
-            states = [*filterfalse(self._reporting.__contains__, states)]
+            states = [state for state in states if state not in self._reporting]
         if classes is None or all(class_ in classes for class_, names in self._names.items() if names):
             return self._scan_objects(states, self._scans[None])
         return self._scan_objects([state for state in states if state.class_ in classes], self._scans[classes])
@@ -410,7 +407,7 @@ class SessionTracker:
 
     def has_loaded(self, mapper: Mapper[Any]) -> bool:
         """Return whether the session may have an object of this model, or of its base classes or subclasses."""
-        return any(map(mapper.common_parent, self.mappers))
+        return any(mapper.common_parent(loaded) for loaded in self.mappers)
 
     def _find_by_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
         if not identities:
@@ -441,7 +438,7 @@ def _has_other_types(assigned: Any, stored: Any) -> bool:
 
 def _get_objects(states: Iterable[_State]) -> list[Any]:
     """Return the object of each state, or None if it has been freed."""
-    return [*map(call, map(_get_reference, states))]
+    return [state.obj() for state in states]
 
 
 def _reports_changes(value: Any) -> bool:
@@ -449,7 +446,8 @@ def _reports_changes(value: Any) -> bool:
     mutable = sys.modules.get(MUTABLE_MODULE)
     if mutable is None or not isinstance(value, (mutable.MutableDict, mutable.MutableList)):
         return False
-    return _SCALARS.issuperset(map(type, value.values() if hasattr(value, "values") else value))
+    members: Iterable[object] = value.values() if hasattr(value, "values") else value
+    return all(type(member) in _SCALARS for member in members)
 
 
 @cache

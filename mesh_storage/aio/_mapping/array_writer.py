@@ -5,7 +5,6 @@ A pipeline of single rows would make the server run these tables' statement-leve
 
 from collections import defaultdict
 from collections.abc import Container
-from itertools import chain
 from operator import itemgetter
 from typing import Any
 
@@ -33,9 +32,11 @@ _get_id = itemgetter("id")
 def fits_arrays(model: ModelInfo[Any], entities: list[Any]) -> bool:
     """Return whether these are constructed meshes, nodes or routes that have nothing but values for their columns."""
     is_infrastructure = model.is_binary and model.keys == ("id",) and "created" in model.columns
-    return is_infrastructure and are_constructed(
-        model, [*map(instance_state, entities)], [*map(instance_dict, entities)]
-    )
+    if not is_infrastructure:
+        return False
+    states = [instance_state(entity) for entity in entities]
+    rows = [instance_dict(entity) for entity in entities]
+    return are_constructed(model, states, rows)
 
 
 class AsyncArrayWriter[M]:
@@ -55,9 +56,8 @@ class AsyncArrayWriter[M]:
         # Only a trigger could have changed an id.
         self._fill(entities, [by_id.get(vars(entity)["id"]) or rows[n] for n, entity in enumerate(entities)])
         if self._has_session():
-            session_of(self._transaction).session_rows.adopt(
-                self._model, entities, inserted=[*map(instance_state, entities)]
-            )
+            states = [instance_state(entity) for entity in entities]
+            session_of(self._transaction).session_rows.adopt(self._model, entities, inserted=states)
         return entities
 
     async def put(self, entities: list[M], by: Names) -> list[M] | None:
@@ -68,7 +68,7 @@ class AsyncArrayWriter[M]:
         found = await self._find(by, keys)
         if found and model.has_set_listeners():
             return None
-        omitted = [*map(preparer.list_omitted, entities)]
+        omitted = [preparer.list_omitted(entity) for entity in entities]
         new: list[int] = []
         changed = defaultdict[frozenset[str], list[dict[str, Any]]](list)
         for number, entity in enumerate(entities):
@@ -92,10 +92,11 @@ class AsyncArrayWriter[M]:
         updates = [arrays.update(model, by, sorted(rows, key=_get_id)) for rows in changed.values()]
         inserts = [arrays.insert(model, added, skips_existing=True)] if added else []
         written = await self._write(inserts)
-        stale = await self._lock(found, [*chain(*changed.values())], needs_order=len(updates) > 1)
+        changed_rows = [values for group in changed.values() for values in group]
+        stale = await self._lock(found, changed_rows, needs_order=len(updates) > 1)
         written |= await self._write(updates)
         # Another transaction has inserted or deleted one of the rows since the search.
-        if len(written) < len(added) + sum(map(len, changed.values())):
+        if len(written) < len(added) + len(changed_rows):
             return None
         # Look up each object's final row by its id. An unchanged object keeps the row that the search has found.
         rows = [found.get(number) or (vars(entity)["id"],) for number, entity in enumerate(entities)]
@@ -119,7 +120,7 @@ class AsyncArrayWriter[M]:
                 if (own := identity_map.get(model.mapper.identity_key_from_primary_key(row[:1]))) is not None:
                     held[row[0]] = instance_state(own)
                     versions[row[0]] = row[position]
-        if needs_order or not held.keys().isdisjoint(map(_get_id, changed)):
+        if needs_order or any(values["id"] in held for values in changed):
             locked = await self._transaction.fetch_all(*arrays.lock(model, sorted(changed, key=_get_id)))
             versions.update((key, version) for key, version in locked)
         if not held:
@@ -169,7 +170,8 @@ class AsyncArrayWriter[M]:
 
     def _fill(self, entities: list[M], rows: list[Row], found: Container[int] = ()) -> None:
         if self._transaction.checkout.needs_begin:  # Otherwise, the write has committed.
-            for number, state in enumerate(map(instance_state, entities)):
+            for number, entity in enumerate(entities):
+                state = instance_state(entity)
                 self._transaction.objects.scopes.restore_on_rollback(state, is_inserted=number not in found)
         arrays.fill(self._model, entities, rows)
 

@@ -123,7 +123,7 @@ class AsyncFlushWriter[M]:
             arguments = Arguments(session, objects, session.outdated, entities)
             if arguments.doubtful:
                 await self._write(lambda session: session.check_outside_objects(arguments.doubtful))
-            copies = [*map(arguments.get_copy, entities)]
+            copies = [arguments.get_copy(entity) for entity in entities]
             with _recording_omitted([*entities, *copies]):
                 yield copies
                 arguments.show_results()
@@ -194,8 +194,10 @@ class AsyncFlushWriter[M]:
 
     async def _put_objects(self, entities: list[M], by: Names, *, nulls_count: bool) -> list[M]:
         stored = {id(entity): entity for entity in entities}
-        for state in (state for state in map(instance_state, entities) if state.session is not self._session):
-            attaching.settle_backrefs(state)
+        for entity in entities:
+            state = instance_state(entity)
+            if state.session is not self._session:
+                attaching.settle_backrefs(state)
         if own := [entity for entity in entities if entity in self._session]:
             await self._write_own(own)
         await self._transaction.connect()
@@ -220,7 +222,8 @@ class AsyncFlushWriter[M]:
             session.write(own)
             for entity in load_columns(session, unchanged, lambda _: ()):
                 expunge_alone(session, entity)
-            session.outdated.refresh_columns(session.outdated.columns.intersection(map(instance_state, own)))
+            states = [instance_state(entity) for entity in own]
+            session.outdated.refresh_columns(session.outdated.columns.intersection(states))
 
         self._reject_new_keys(own)
         with self._undoing_rejection(own):
@@ -253,7 +256,9 @@ class AsyncFlushWriter[M]:
             deleted: list[M] = []
             new, existing = await self._write(partial(self._match, entities=pending, by=by, nulls_count=nulls_count))
             # Inserting first avoids deadlocks, but a child that moves between the objects needs a single flush.
-            is_linked = bool(new and existing) and not all(map(self._model.has_only_columns, map(vars, pending)))
+            is_linked = bool(new and existing) and not all(
+                self._model.has_only_columns(vars(entity)) for entity in pending
+            )
             if new:
                 inserted = pending if is_linked else new
                 if not await self._try_insert(insert, inserted, may_fail=attempts_left > 0):
@@ -321,7 +326,8 @@ class AsyncFlushWriter[M]:
         """Write the attributes that are set on objects to their rows, as `Session.merge` does."""
         entities = [entity for entity, _ in found]
         assigned = [attaching.list_assigned_collections(entity) for entity in entities]
-        constructed = [state for state in map(instance_state, entities) if not state.has_identity]
+        states = [instance_state(entity) for entity in entities]
+        constructed = [state for state in states if not state.has_identity]
         assignments = list_assignments(found)
         for entity, row in found:
             check_class(entity, row)
@@ -359,14 +365,15 @@ class AsyncFlushWriter[M]:
 
     def _refresh_known(self, session: AsyncJoinedSession, entities: list[M]) -> None:
         """Refresh the session's own objects for the rows of these, because they will receive the changes."""
-        if known := [entity for entity in map(session.session_rows.get_known, entities) if entity is not None]:
+        held = [session.session_rows.get_known(entity) for entity in entities]
+        if known := [entity for entity in held if entity is not None]:
             session.flusher.flush_with(known)
-            session.outdated.refresh_columns({*map(instance_state, known)})
+            session.outdated.refresh_columns({instance_state(entity) for entity in known})
 
     @contextmanager
     def _undoing_rejection(self, entities: Sequence[Any]) -> Generator[None]:
         """Keep a later commit from storing the objects of a call that was rejected."""
-        states = [*map(instance_state, entities)]
+        states = [instance_state(entity) for entity in entities]
         own = [state.obj() for state in states if state.persistent]
         scopes = self._transaction.objects.scopes
         scope = scopes.enter()
@@ -376,7 +383,7 @@ class AsyncFlushWriter[M]:
                     scopes.admit(state)
                     attaching.unload_former_children(state)
             preparer_of(self._model).unset_omitted(entities)
-            with naming_field(self._transaction, self._model, map(vars, entities)):
+            with naming_field(self._transaction, self._model, (vars(entity) for entity in entities)):
                 yield
         except Exception:
             if not self._transaction.has_failed():  # Otherwise, the rollback restores them.
@@ -389,7 +396,8 @@ class AsyncFlushWriter[M]:
 
     def _reject_new_keys(self, entities: Iterable[Any]) -> None:
         """Refuse stored objects whose key was changed. The caller wants a copy, not a new key for the row."""
-        for state in map(instance_state, entities):
+        for entity in entities:
+            state = instance_state(entity)
             if not state.has_identity:
                 continue
             assigned = originals_of(state).keys() & self._model.keys

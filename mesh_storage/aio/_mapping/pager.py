@@ -72,7 +72,8 @@ class AsyncPager[M]:
         reader = self._choose_reader(self._load)
         keys, start = cursor
         if keys is None:  # On Citus, several messages can have one id.
-            keys = [*dict.fromkeys(map(tuple, await reader.select_keys(listing)))]
+            key_rows = await reader.select_keys(listing)
+            keys = list(dict.fromkeys(tuple(row) for row in key_rows))
         ranks = {key: rank for rank, key in enumerate(keys[start : start + size])}
         if not ranks:
             return (), None

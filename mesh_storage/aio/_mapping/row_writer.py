@@ -71,8 +71,8 @@ class AsyncRowWriter[M]:
         self._preparer = preparer_of(plain.model)
 
     async def add(self, entities: list[M]) -> list[M] | None:
-        states = [*map(instance_state, entities)]
-        rows = [*map(instance_dict, entities)]
+        states = [instance_state(entity) for entity in entities]
+        rows = [instance_dict(entity) for entity in entities]
         if not self._admit(entities, states, rows):
             return None
         writes = self._bind_inserts(rows)
@@ -95,8 +95,8 @@ class AsyncRowWriter[M]:
 
     async def put(self, entities: list[M], by: Names) -> list[M] | None:
         model = self._model
-        states = [*map(instance_state, entities)]
-        given = [*map(instance_dict, entities)]
+        states = [instance_state(entity) for entity in entities]
+        given = [instance_dict(entity) for entity in entities]
         if not self._admit(entities, states, given) or not put_queries.can_match(self._plain, by, given):
             return None
         keys = put_queries.encode_keys(model, by, given)
@@ -163,7 +163,7 @@ class AsyncRowWriter[M]:
         held = self._find_held(key)
         states = {instance_state(entity) for entity in (held, given) if entity is not None}
         # A deletion that has to cascade, unlink a child or compare an outdated object needs a flush.
-        is_alone = all(map(self._is_deleted_alone, states)) if states else plain.deletes_alone(None)
+        is_alone = all(self._is_deleted_alone(state) for state in states) if states else plain.deletes_alone(None)
         if not is_alone or plain.has_delete_listeners():
             return None
         if not may_bypass_session(transaction, model, READS) or (held is None and self._may_hold_other_form()):
@@ -365,7 +365,7 @@ class AsyncRowWriter[M]:
         if not objects.is_callers:
             objects.restore_all_on_rollback([states[number] for number in put.new], are_inserted=True)
         snapshots = objects.restore_all_on_rollback(states, are_inserted=False)
-        rows = [*map(instance_dict, entities)]
+        rows = [instance_dict(entity) for entity in entities]
         for row, result in zip(rows, put.results, strict=True):
             row.update(result)
         new_objects.mark_written(model, states, rows)
@@ -379,7 +379,7 @@ class AsyncRowWriter[M]:
             return entities
 
         copies = new_objects.copy_stored(model, states, rows)
-        copied_states = [*map(instance_state, copies)]
+        copied_states = [instance_state(copied) for copied in copies]
         # A later `put` of the result must leave out the same columns as one of the argument.
         for copied, names in zip(copied_states, put.omitted, strict=True):
             record_omitted(copied, names)

@@ -103,7 +103,7 @@ def naming_field(
     if model.is_binary:  # Python has already validated every column of the library's own models.
         return _NO_OP
     # A failed flush expires the objects, so their values are copied.
-    return _naming_field(transaction, model, [*map(dict[str, Any], rows)])
+    return _naming_field(transaction, model, [dict(row) for row in rows])
 
 
 @contextmanager
@@ -209,7 +209,8 @@ class AsyncSessionCalls[M]:
             if has_cascade:
                 reload_cascades(session, session.outdated, {instance_state(entity)}, only_outdated=False)
                 children = list_cascade({instance_state(entity)}) - {instance_state(entity)}
-                session.outdated.refresh_columns({*filter(name_version, children)})  # Only the given version counts.
+                versioned = {child for child in children if name_version(child)}
+                session.outdated.refresh_columns(versioned)  # Only the given version counts.
             session.outdated.mark_relationships_current([instance_state(entity)])
             with session.json_tracker.flushing_only(()):
                 bulk.delete_objects(session, [entity], cascade=cascade)
@@ -283,7 +284,8 @@ class AsyncSessionCalls[M]:
                 # The server may have returned a key in another form than the session's, so refresh all such objects
                 # too.
                 if written and not model.has_plain_key:
-                    written.update(filter(model.may_differ_from_stored, session.identity_map.keys()))
+                    held_keys = session.identity_map.keys()
+                    written.update(key for key in held_keys if model.may_differ_from_stored(key))
                 session.session_rows.refresh_written_keys(written or (), stale)
             return count
 
@@ -399,7 +401,9 @@ class AsyncEntryReader[M](AsyncPrecompiledReader[M]):
     is_detached = False
 
     async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: RowLock) -> list[M]:
-        return [*map(self._transaction.objects.watch, await super()._load_objects(rows, load, for_update))]
+        objects = self._transaction.objects
+        entries = await super()._load_objects(rows, load, for_update)
+        return [objects.watch(entry) for entry in entries]
 
 
 @cache
@@ -429,7 +433,7 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
         entities = [*self._build(self._model, rows, for_update)]
         if not load and not outdated.relationships:  # Most reads end here, because `_build` has refreshed the columns.
             return entities
-        states = {*map(instance_state, entities)}
+        states = {instance_state(entity) for entity in entities}
         requested = [(state, link) for state in states for link in load]
         request = session.queries.request(requested)
         with request.loading():
@@ -496,4 +500,5 @@ def _with_field(
 
 def _encode(codec: ColumnCodec, values: list[Any]) -> list[str]:
     given = (value for value in values if (codec.is_decorated or value is not None) and not is_sql(value.__class__))
-    return [text for text in map(codec.send, given) if isinstance(text, str)]
+    sent = (codec.send(value) for value in given)
+    return [text for text in sent if isinstance(text, str)]

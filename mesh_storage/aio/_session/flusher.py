@@ -108,7 +108,7 @@ class AsyncFlusher:
 
     def has_write_trigger(self, tables: frozenset[str]) -> bool:
         inspected = self._inspect(tables)
-        return inspected is None or any(map(inspected.has_write_trigger, tables))
+        return inspected is None or any(inspected.has_write_trigger(table) for table in tables)
 
     def _inspect(self, tables: frozenset[str]) -> IndexPlans | None:
         transaction = self._transaction
@@ -160,9 +160,11 @@ class AsyncFlusher:
         self._record_changes(new, changed, deleted)
 
         # Read the versions now, because the flush replaces them, and a failed flush expires them.
-        versions = {state: get_version(state) for state in map(instance_state, changed)}
+        changed_states = [instance_state(entity) for entity in changed]
+        deleted_states = [instance_state(entity) for entity in deleted]
+        versions = {state: get_version(state) for state in changed_states}
         compared = [(state.key, version) for state, version in versions.items()]
-        compared += [(state.key, get_version(state)) for state in map(instance_state, deleted)]
+        compared += [(state.key, get_version(state)) for state in deleted_states]
 
         was_flushing = self._outdated.set_flushing(True)
         autoflush = session.autoflush
@@ -227,7 +229,7 @@ class AsyncFlusher:
             if session.in_nested_transaction() and transaction.session and transaction.session.is_exposed:
                 session.connection()  # This sends SQLAlchemy's own SAVEPOINT, to which closing the session rolls back.
             plan.execute(self._execute, self, context)
-            self._flushed = [*filter(self._tracker.has_new_values, self._flushed)]
+            self._flushed = [entity for entity in self._flushed if self._tracker.has_new_values(entity)]
             plan.finish(self)
         except BaseException:
             abort_flush(session)  # Leave the session as SQLAlchemy's own failed flush would.
@@ -271,13 +273,14 @@ class AsyncFlusher:
         """Refuse the changes of a read-only unit of work. Otherwise, remember what a rollback has to restore."""
         options = self._transaction.options
         if options.read_only:
-            for entity in chain(new, deleted, filter(is_edited, changed)):
+            edited = (entity for entity in changed if is_edited(entity))
+            for entity in chain(new, deleted, edited):
                 options.check_writable(entity)
         self._stored.remember_before_write(changed)
         for entity in changed:
             forget_omitted(instance_state(entity))
         if new or deleted:
-            self._stored.added_or_deleted.update(map(instance_state, chain(new, deleted)))
+            self._stored.added_or_deleted.update([instance_state(entity) for entity in chain(new, deleted)])
             mark_replacements(new, deleted)
 
     def _check_after_listeners(self, _session: Session, context: UOWTransaction, objects: object) -> None:

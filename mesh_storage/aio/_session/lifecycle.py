@@ -336,15 +336,15 @@ class AsyncSessionLifecycle:
         if transaction.connection.has_written:
             self._stored.void_unconfirmed_versions(session.identity_map.values())
         kept = self._stored.added_or_deleted
-        kept.update(map(instance_state, session.deleted))
+        kept.update(instance_state(entity) for entity in session.deleted)
         may_be_stored = transaction.failure is not None and transaction.failure.committed != "no"
         if self._discards_edits or may_be_stored:
             flag_all(change for change in self._tracker.sweep() if change[0] in session)
-            kept.update(map(instance_state, session.dirty))
-            for state in map(instance_state, session.identity_map.values()):
+            kept.update(instance_state(entity) for entity in session.dirty)
+            for entity in session.identity_map.values():
                 # After `host.disks.remove(disk)`, SQLAlchemy remembers the disk as an orphan. A later write would
                 # delete it, although the removal is discarded.
-                parents_of(state).clear()
+                parents_of(instance_state(entity)).clear()
         for entity in session.identity_map.values():
             if not self._stored.is_written(entity) and instance_state(entity) not in kept:
                 expunge_alone(session, entity)

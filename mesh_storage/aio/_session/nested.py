@@ -6,7 +6,6 @@ if the block fails. `session.begin_nested()` is SQLAlchemy's own, and needs a sc
 
 from collections.abc import Callable
 from functools import partial
-from operator import attrgetter
 from typing import Any
 
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
@@ -81,7 +80,7 @@ class AsyncNestedTransactions:
         flag_all(change for change in self._tracker.sweep() if change[0] in self._session)
         if savepoint in self._scopes:
             self._rewind_write_count(savepoint)
-        states = [*map(instance_state, self._session.identity_map.values())]
+        states = [instance_state(entity) for entity in self._session.identity_map.values()]
         # SQLAlchemy is about to expire relationships, which asyncio cannot load lazily. `load_expired` reloads them.
         self.to_reload |= find_filters(list_loaded(states))
         for state in states:  # SQLAlchemy would still delete a child whose removal is rolled back.
@@ -196,7 +195,7 @@ class AsyncNestedTransactions:
     def continue_after_savepoint(self, restored: list[Any], *, has_written: bool) -> None:
         """Expire the objects that may show the writes of a failed savepoint. SQLAlchemy knows only the flushed ones."""
         attached = attach_restored(self._session, self._transaction.objects, restored)
-        states = {*map(instance_state, attached)}
+        states = {instance_state(entity) for entity in attached}
         # After `update_many` in the savepoint, any object that was read there may show values that are now undone.
         if has_written:
             states.update(self._outdated.read_in_savepoint or ())
@@ -208,7 +207,7 @@ class AsyncNestedTransactions:
 
     def load_expired(self) -> None:
         """Load what a flush or a rollback has expired, so that it can be read under asyncio and after the block."""
-        states = filter(attrgetter("expired_attributes"), list_states(self._session))
+        states = [state for state in list_states(self._session) if state.expired_attributes]
         expired = [entity for state in states if _list_expired(state) and (entity := state.obj()) is not None]
         if expired:
             load_columns(self._session, expired, _list_expired)
@@ -255,7 +254,7 @@ class AsyncNestedTransactions:
         connection = self._transaction.connection
         # The close discards pending edits but keeps the flushed ones, so a commit would store only some of them.
         if connection.has_written and session.is_active:
-            has_edits = session.new or session.deleted or any(map(is_edited, session.dirty))
+            has_edits = session.new or session.deleted or any(is_edited(entity) for entity in session.dirty)
             connection.has_lost_writes |= bool(has_edits or self._tracker.sweep())
         # The caller may go on editing the detached objects, and expect the commit to store that.
         if not self._transaction.options.read_only:

@@ -3,7 +3,6 @@
 from collections.abc import Collection, Generator, Hashable, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import repeat
 from typing import Any, cast
 
 from sqlalchemy.orm import NO_VALUE, InstanceState, Session
@@ -58,7 +57,8 @@ class AsyncSessionRows:
         autobegin(self._session)
         built = [*entities]  # The states refer to them only weakly.
         joined = built.copy()
-        new = {state.key: state for state in map(instance_state, joined)}
+        states = [instance_state(entity) for entity in built]
+        new = {state.key: state for state in states}
         # Usually, all objects are new. The loop is needed only if a row is repeated, or the session already has it.
         if len(new) < len(joined) or not new.keys().isdisjoint(self._session.identity_map.keys()):
             for number, entity in enumerate(built):
@@ -136,7 +136,7 @@ class AsyncSessionRows:
                 if (former := self.get_known(entity)) is not None:
                     expunge_alone(self._session, former)
         self.join_loaded(model, entities)
-        self._tracker.detect_inexact_keys(model, map(instance_state, entities))
+        self._tracker.detect_inexact_keys(model, (instance_state(entity) for entity in entities))
         mark_inserted(self._session, inserted)
         # An inserted object shows no other write, so the rollback of a later savepoint need not expire it.
         if self._outdated.read_in_savepoint is not None:
@@ -152,12 +152,14 @@ class AsyncSessionRows:
         state = instance_state(entity)
         # Building an object takes time, so skip it if the row is as shown. That needs the types too, because 1 equals
         # True.
-        shown = tuple(map(state.dict.get, model.columns, repeat(NO_VALUE)))
-        if not model.has_comparable_rows or row != shown or [*map(type, row)] != [*map(type, shown)]:
+        values = state.dict
+        shown = [values.get(name, NO_VALUE) for name in model.columns]
+        is_equal = model.has_comparable_rows and row == tuple(shown)
+        if is_equal and [type(value) for value in row] == [type(value) for value in shown]:
+            self._outdated.mark_current([state])
+        else:
             (current,) = model.build([row])
             self._copy_row(current, entity, is_refresh=True)
-        else:
-            self._outdated.mark_current([state])
 
     def mark_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
         """Mark an object as deleted after a repository's DELETE, and let it show the row that was read just before."""
@@ -187,14 +189,14 @@ class AsyncSessionRows:
 
     def lock_versions(self, entities: list[Any]) -> StaleVersions:
         """Lock the rows of these objects before a write, and return the versions that are stale by then."""
-        rows = lock_rows(self._session, map(instance_state, entities))
+        rows = lock_rows(self._session, [instance_state(entity) for entity in entities])
         return self.compare_versions({state: row[name_version(state) or ""] for state, row in rows.items() if row})
 
     def lock_matching(self, model: ModelInfo[Any], criteria: Sequence[Any]) -> StaleVersions:
         """Like `lock_versions`, for a bulk update. It needs no statement unless the session has such an object."""
         if model.mapper.version_id_col is None or not model.can_lock or not self._tracker.has_loaded(model.mapper):
             return StaleVersions()
-        states = map(instance_state, self._session.identity_map.values())
+        states = [instance_state(entity) for entity in self._session.identity_map.values()]
         held = [state for state in states if state.mapper.common_parent(model.mapper)]
         if not held:
             return StaleVersions()
@@ -219,7 +221,8 @@ class AsyncSessionRows:
     def refresh_written_keys(self, keys: Iterable[Any], stale: StaleVersions) -> None:
         """Refresh the objects with these identity keys, whose rows a bulk update has written."""
         stored: Any = self._session.identity_map
-        self._refresh_after_write([entity for entity in map(stored.get, keys) if entity is not None], stale)
+        held = [stored.get(key) for key in keys]
+        self._refresh_after_write([entity for entity in held if entity is not None], stale)
 
     def _refresh_after_write(self, written: list[Any], stale: StaleVersions) -> None:
         # A flush listener has called the repository. A refresh would erase the changes that the flush is writing.
@@ -234,7 +237,7 @@ class AsyncSessionRows:
         self._stored.remember_before_write(written)
         with self._outdated.keeping_versions(stale):
             self._tracker.refresh_or_expunge(written)
-            self._outdated.mark_current([*map(instance_state, written)])
+            self._outdated.mark_current([instance_state(entity) for entity in written])
         # The refresh has expunged the objects of deleted rows. If the savepoint fails, those rows exist again.
         if self._session.in_nested_transaction():
             for entity in written:

@@ -272,9 +272,8 @@ class AsyncJoinedSession(HookedSession):
         """
         if self.json_tracker.has_documents:
             self.json_tracker.flag_ahead_of_flush()
-        if (
-            is_clean(self) or self.outdated.is_flushing
-        ):  # SQLAlchemy does nothing, or refuses a listener's nested flush.
+        # In these cases, SQLAlchemy does nothing, or refuses a listener's nested flush.
+        if is_clean(self) or self.outdated.is_flushing:
             super().flush(objects)
         else:
             self.flusher.flush_changes(objects)
@@ -293,14 +292,14 @@ class AsyncJoinedSession(HookedSession):
         copies, stored = self._attach(entities, assignments or {})
         own_of = {id(copy): own for copy, own in copies}
         joined = [own_of.get(id(entity), entity) for entity in entities]
-        self.flusher.flush_written(joined, pending.difference(map(instance_state, joined)))
+        joined_states = [instance_state(entity) for entity in joined]
+        self.flusher.flush_written(joined, pending.difference(joined_states))
         attaching.load_generated(self, [entity for entity in joined if entity in self], inserted)
         for entity in joined:
             self.json_tracker.track(entity)
-        if (
-            self.json_tracker.sharing.borrowed
-        ):  # A query may have flushed the object, so that this call had nothing to do.
-            self.json_tracker.sharing.copy_assigned(map(instance_state, joined))
+        # A query may have flushed the object, so that this call had nothing to do.
+        if self.json_tracker.sharing.borrowed:
+            self.json_tracker.sharing.copy_assigned(joined_states)
         if stored and objects.is_callers:  # These objects were read elsewhere, so the next query has to refresh them.
             self.outdated.mark_outdated(stored)
         self._release_duplicates(copies)
@@ -382,8 +381,8 @@ class AsyncJoinedSession(HookedSession):
         # SQLAlchemy finds the changes by comparing with the session's objects, so those must show the current rows.
         if load and self.outdated.columns:
             keys = (member.key or member.mapper.identity_key_from_instance(member.obj()) for member in given)
-            known = (entity for entity in map(self.identity_map.get, keys) if entity is not None)
-            self.outdated.refresh({*map(instance_state, known)})
+            known = (self.identity_map.get(key) for key in keys)
+            self.outdated.refresh({instance_state(entity) for entity in known if entity is not None})
         with hiding_omitted(outside if load else ()):
             merged = merge()
         shared = {id(value) for state in outside for value in state.dict.values()}
@@ -394,8 +393,9 @@ class AsyncJoinedSession(HookedSession):
                 self.session_rows.mark_stored(state.obj())
         # `merge` has copied the edits of a watched object, so the commit has to refuse only its later ones.
         if load and objects.detached is not None:
-            for state in filter(objects.detached.__contains__, outside):
-                objects.watch_detached(state, ARGUMENT)
+            for state in outside:
+                if state in objects.detached:
+                    objects.watch_detached(state, ARGUMENT)
         return merged
 
     def refresh(
