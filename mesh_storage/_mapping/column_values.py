@@ -48,7 +48,7 @@ def mark_replacements(new: Iterable[Any], deleted: Collection[Any]) -> None:
         key = tuple(state.dict.get(name) for name in key_names(mapper.class_))
         # A `before_flush` listener may have yet to convert the key.
         if all(isinstance(value, Hashable) for value in key) and mapper.identity_key_from_primary_key(key) in keys:
-            for name in (state.dict.keys() & mapper.columns.keys()) - {*renewed_names(mapper.class_)}:
+            for name in (state.dict.keys() & mapper.columns.keys()) - set(renewed_names(mapper.class_)):
                 if getattr(mapper.columns[name], "identity", None) is None:
                     originals_of(state).setdefault(name, NO_VALUE)
 
@@ -263,8 +263,8 @@ class WritePreparer[M]:
         skipped = columns.overwritten - assigned
         # Without a fingerprint, as from another Session, a change leaves no trace.
         if skipped and self._model.documents:
-            skipped -= {*self._model.documents} - get_documents(state).keys()
-        skipped |= columns.fixed | {*self._model.keys}
+            skipped -= set(self._model.documents) - get_documents(state).keys()
+        skipped |= columns.fixed | set(self._model.keys)
         skipped |= self.list_omitted(entity)
         unset = self._unset_if_none if state.key is None else set[str]()
         # Encoding a None raises the error that names the required column.
@@ -294,7 +294,7 @@ class WritePreparer[M]:
         if self._unset_if_none or any("info" in vars(state) for state in states):
             return [self.list_omitted(cast("M", state.obj())) for state in states]
         shapes = [tuple(row) for row in rows]
-        by_shape = {shape: self._model.columns.keys() - shape for shape in {*shapes}}
+        by_shape = {shape: self._model.columns.keys() - shape for shape in set(shapes)}
         return [by_shape[shape] for shape in shapes]
 
     def duplicate_key(self, keys: Names) -> InvalidInputError:
@@ -351,7 +351,7 @@ class WritePreparer[M]:
                 f"the {model.name} {model.describe_key(key)} was read in version {expected}, but has version "
                 f"{row[name]}; read it and change it again",
                 actual=row[name],
-                compared=(model.name, key[0] if len(key) == 1 else (*key,), expected),
+                compared=(model.name, key[0] if len(key) == 1 else tuple(key), expected),
             )
 
     def assignments(self, values: Mapping[Any, Any]) -> dict[str, Any]:
@@ -365,7 +365,7 @@ class WritePreparer[M]:
         if not isinstance(values, Mapping) or not values:
             raise InvalidInputError("values must map at least one attribute or name to its new value", field="values")
         named = {self._name(attribute): value for attribute, value in values.items()}
-        if invalid := named.keys() - (columns.writable - {*model.keys}):
+        if invalid := named.keys() - (columns.writable - set(model.keys)):
             raise InvalidInputError(
                 f"values must be columns of {model.name}, except its primary key, its version and generated columns; "
                 f"remove {', '.join(sorted(invalid))}",
@@ -505,7 +505,7 @@ class Columns:
         """The attributes of the unique keys that only the commit checks."""
         self.differing = [(name, other) for name in self.ours if (other := columns[name].info.get("differs_from"))]
         """The pairs of attributes whose values must not be equal."""
-        self.filled_in = (columns.keys() - {*model.keys}) & named(
+        self.filled_in = (columns.keys() - set(model.keys)) & named(
             lambda column: any(
                 source is not None
                 for source in (column.default, column.server_default, column.onupdate, column.server_onupdate)

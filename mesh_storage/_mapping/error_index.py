@@ -123,7 +123,7 @@ def _find_rejected_by_server(
         return next(iter(matches), None)
     # The first object with a key may be acceptable, but the second never is, unless the index is partial.
     columns = find_constraint_columns(table, constraint)
-    if not columns or not by_column.keys() >= {*columns} or _is_partial(model, constraint):
+    if not columns or not by_column.keys() >= set(columns) or _is_partial(model, constraint):
         return None
     if matches:
         return matches[1]

@@ -27,7 +27,7 @@ def list_changes(session: Session) -> tuple[list[Any], list[Any], list[Any]]:
     """Return the new, dirty and deleted objects. The public properties build a set for each."""
     deleted = session._deleted
     dirty = [state.obj() for state in session.identity_map._modified if state not in deleted]
-    return [*session._new.values()], dirty, [*deleted.values()]
+    return list(session._new.values()), dirty, list(deleted.values())
 
 
 def list_written(session: Session) -> list[_State]:
@@ -57,7 +57,7 @@ def mark_flushed(session: Session, *, new: Iterable[_State], edited: list[_State
     if edited:  # `_register_persistent` would also look for changed primary keys, which takes twice as long.
         InstanceState._commit_all_states([(state, state.dict) for state in edited], session.identity_map)
         session._register_altered(edited)
-    if inserted := {*new}:
+    if inserted := set(new):
         session._register_persistent(inserted)
 
 

@@ -76,7 +76,7 @@ def delete_with_events(
 ) -> None:
     """Repeat `_delete_obj` for one table. If `write` declines the objects, SQLAlchemy deletes them."""
     base: Any = mapper.base_mapper
-    rows = [*_steps._organize_states_for_delete(base, states, context)]
+    rows = list(_steps._organize_states_for_delete(base, states, context))
     if not write([row[0] for row in rows]):
         table = mapper.persist_selectable
         owner = base._sorted_tables[table]

@@ -69,7 +69,7 @@ class ListenerTracker:
         self.are_ignored = False
         self._logged: dict[str, object] = {}
         connection_dispatch = object.__new__(Connection).dispatch
-        of_pool = [*_queues(engine.pool.dispatch)]
+        of_pool = list(_queues(engine.pool.dispatch))
         self._queues = [
             *of_pool,
             *_queues(connection_dispatch),

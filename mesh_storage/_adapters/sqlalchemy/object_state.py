@@ -118,14 +118,14 @@ class Snapshot:
         del values[STATE]  # It is the weak key of this snapshot.
         self._key = state.key
         self._originals = state.committed_state.copy()
-        self._expired = (*state.expired_attributes,)
+        self._expired = tuple(state.expired_attributes)
         own = vars(state)  # Reading the next two as attributes would create them.
         self._parents = own["parents"].copy() if "parents" in own else _NOTHING
         if queued := own.get("_pending_mutations"):
             self._queued = {name: _copy_queue(queue) for name, queue in queued.items()}
         for name, is_loadable in _list_collections(state.manager.mapper):
             if is_loadable and name in values:
-                self._members = {**self._members, name: [*collection_adapter(values[name])]}
+                self._members = {**self._members, name: list(collection_adapter(values[name]))}
             elif not is_loadable and name in self._originals:
                 self._originals[name] = _copy_queue(self._originals[name])
 

@@ -84,7 +84,7 @@ class CallerObjects:
         """Build runtime entries from their rows, and `watch` them."""
         if not self.is_callers:
             return loader.many(rows)
-        entries = [*loader.many(rows, ref(self))]
+        entries = list(loader.many(rows, ref(self)))
         if self._may_write and entries and (name := JSON_ATTRIBUTES.get(entries[0].__class__)) is not None:
             self._open_entries().watch(entries.copy(), name)
         return entries

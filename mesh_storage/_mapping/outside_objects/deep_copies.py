@@ -55,7 +55,7 @@ def _lacks_history(state: _State, name: str) -> bool:
 
 
 def _list_members(state: _State, name: str) -> list[Any]:
-    return [*collection_adapter(state.dict[name])]
+    return list(collection_adapter(state.dict[name]))
 
 
 def _refuse(state: _State, name: str) -> InvalidInputError:

@@ -103,7 +103,7 @@ class DetachedObjects:
     def accept_documents(self, states: Iterable[_State] | None = None) -> None:
         """Ignore the in-place changes that these objects, or all, have now. A rollback cannot undo them."""
         if states is None:
-            states = [*self._with_documents]
+            states = list(self._with_documents)
         for state in states:
             self._earlier_changes[state] = _fingerprint_changes(state)
 
@@ -149,7 +149,7 @@ class DetachedObjects:
     def _sweep(self) -> None:
         """Release the unchanged objects that the caller has dropped, so that a long loop uses constant memory."""
         changed = [entity for state, entity in self._with_documents.items() if self._list_changed_in_place(state)]
-        states = [*self._with_documents]
+        states = list(self._with_documents)
         self._with_documents.clear()
         alive = [*changed, *(entity for state in states if (entity := state.obj()) is not None)]
         self._with_documents.update((instance_state(entity), entity) for entity in alive)

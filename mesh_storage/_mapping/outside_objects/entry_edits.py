@@ -71,7 +71,7 @@ class EntryEdits:
         """Accept the edits of these attributes, by default all, because a write decides their values."""
         written = {key for key in keys if isinstance(key, str)}
         key_name = key_names(model)[0]
-        for entry in [*self._assigned.values()]:
+        for entry in list(self._assigned.values()):
             if entry.__class__ is not model:
                 continue
             key = _get_key(entry)

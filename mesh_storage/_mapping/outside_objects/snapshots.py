@@ -219,7 +219,7 @@ class Scopes:
         else:  # The block may continue with another transaction, which needs its own scope.
             self._open[0] = Scope()
 
-        snapshots = [*scope.snapshots.items()]
+        snapshots = list(scope.snapshots.items())
         if self._is_in_work is not None:  # Before a retry, `undo_edits` restores the objects that were only edited.
             self._take_over((state, snapshot) for state, snapshot in snapshots if not snapshot.has_joined)
         joined = [(state, snapshot) for state, snapshot in snapshots if snapshot.has_joined]
@@ -248,7 +248,7 @@ class Scopes:
 
     def undo_edits(self) -> list[Any]:
         """After `undo`, also restore the objects that the work has only edited, so that a retry repeats no `+=`."""
-        snapshots = [*self._open[0].snapshots.items()]
+        snapshots = list(self._open[0].snapshots.items())
         self._open = [Scope()]
         for state, snapshot in snapshots:
             self.kept_assignments.update(((state, name), value) for name, value in snapshot.assigned_by_others.items())

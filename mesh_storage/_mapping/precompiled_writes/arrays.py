@@ -81,7 +81,7 @@ def fill(model: ModelInfo[Any], entities: Sequence[Any], rows: Sequence[Row]) ->
 
 def _encode(model: ModelInfo[Any], names: Names, rows: Sequence[Values]) -> dict[str, Any]:
     preparer = preparer_of(model)
-    parameters: dict[str, Any] = {IDENTITIES: (), NUMBER: [*range(len(rows))]}
+    parameters: dict[str, Any] = {IDENTITIES: (), NUMBER: list(range(len(rows)))}
     owners = rows if len(rows) > 1 else ()
     for name in names:
         codec = model.values[name]
@@ -156,7 +156,7 @@ def _update(model: ModelInfo[Any], names: Names, by: Names) -> Query:
     columns = model.columns
     has_key = sa.and_(*(columns[name].is_not_distinct_from(values[name]) for name in by))
     # SQLAlchemy would otherwise apply the `onupdate` of the columns that a subclass has added to the table.
-    kept = {column: column for column in model.table.c if column.onupdate and column not in {*columns.values()}}
+    kept = {column: column for column in model.table.c if column.onupdate and column not in set(columns.values())}
     changed = sa.update(model.table).where(seek_expression(columns["id"], values["id"]), has_key)
     changed = changed.values(kept | {columns[name]: values[name] for name in names if name not in ("id", *by)})
     return model.query(changed.returning(*columns.values()), writes=True, of_arrays=True)

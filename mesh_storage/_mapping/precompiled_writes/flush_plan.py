@@ -81,9 +81,9 @@ class FlushPlan:
         self._is_allowed = is_allowed
         self._by_mapper: dict[Mapper[Any], _ModelChanges] = {}
         self._pending = get_new(session)
-        self._new = [*self._pending]
-        self._deleted = [*get_deleted(session)]
-        self._edited = [*get_modified(session).difference(self._deleted)]
+        self._new = list(self._pending)
+        self._deleted = list(get_deleted(session))
+        self._edited = list(get_modified(session).difference(self._deleted))
         self._expiring: list[UpdateWrite] = []
         self._has_listeners = has_after_flush_listeners(session)
         for state in self._edited:
@@ -92,7 +92,7 @@ class FlushPlan:
             self._add_new(state)
         for state in self._deleted:
             self._add_deleted(state)
-        self._ordered = [*self._by_mapper.values()]
+        self._ordered = list(self._by_mapper.values())
         if self._new or len(self._edited) + len(self._deleted) > 1:
             for changes in self._ordered:
                 self._check_keys(changes)
@@ -239,7 +239,7 @@ class FlushPlan:
         plain = changes.plain
         model = plain.model
         linked = {(link.child, link.name) for link in changes.links}
-        if len(linked) < len({*changes.links}):  # Two relationships disagree about a parent.
+        if len(linked) < len(set(changes.links)):  # Two relationships disagree about a parent.
             raise _NotPlainError
         if changes.deleted and any(name in model.keys for _, name in linked):  # It may replace a deleted object.
             raise _NotPlainError
@@ -259,7 +259,7 @@ class FlushPlan:
     def _sort_models(self) -> list[_ModelChanges]:
         states = (*self._new, *self._edited, *self._deleted)
         if len(states) == 1 and not any(changes.links for changes in self._by_mapper.values()):
-            return [*self._by_mapper.values()]
+            return list(self._by_mapper.values())
         order = _find_order(frozenset(changes.plain for changes in self._by_mapper.values()))
         # SQLAlchemy sorts single objects, and not models, if related objects are deleted or form a tree.
         if order is None or (self._deleted and order.are_related):

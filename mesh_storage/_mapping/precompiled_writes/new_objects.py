@@ -92,9 +92,9 @@ def mark_written(model: ModelInfo[Any], states: Sequence[_State], rows: list[Val
 def copy_stored(model: ModelInfo[Any], states: Sequence[_State], rows: list[Values]) -> list[Any]:
     """Return a copy of each object that has been written, to join the session in its place."""
     if isinstance(object.__getstate__(states[0].obj()), tuple):  # pydantic, for example, keeps further values in slots.
-        copies = [*copy_objects(states).values()]
+        copies = list(copy_objects(states).values())
     else:
-        copies = model.build([*zip(*(values_of(name, rows) for name in model.columns), strict=True)])
+        copies = model.build(list(zip(*(values_of(name, rows) for name in model.columns), strict=True)))
     _copy_mutable_values(model, [instance_state(copied) for copied in copies])
     return copies
 

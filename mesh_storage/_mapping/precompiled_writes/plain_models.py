@@ -156,7 +156,7 @@ def _find_obstacles(model: ModelInfo[Any], links: list[RelationshipProperty[Any]
     mapper = model.mapper
     yield len(mapper.column_attrs) != len(model.columns)  # A flush expires a `column_property`.
     yield any(len(attribute.columns) > 1 for attribute in mapper.column_attrs)
-    yield {*mapper.primary_key} != {*model.table.primary_key}
+    yield set(mapper.primary_key) != set(model.table.primary_key)
     yield any(column.type.sort_key_function for column in mapper.primary_key)
     yield mapper.base_mapper.eager_defaults is False or not model.table.implicit_returning
     yield not mapper.base_mapper.batch or mapper.legacy_is_orphan

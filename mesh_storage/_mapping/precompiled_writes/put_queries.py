@@ -37,7 +37,7 @@ class Put:
     ) -> None:
         self._plain = plain
         self._preparer = preparer = preparer_of(plain.model)
-        self._replaceable = plain.columns.writable - plain.columns.overwritten - {*plain.model.keys}
+        self._replaceable = plain.columns.writable - plain.columns.overwritten - set(plain.model.keys)
         self.stored = stored
         """The rows that exist, as they were before the call, by the positions of their objects."""
         self.omitted = preparer.list_all_omitted(states, given)
@@ -107,14 +107,14 @@ def can_match(plain: PlainModel, by: Names, rows: list[Values]) -> bool:
         return False
     if any(row.get(name) is None for name in by for row in rows):
         return False
-    if len({row.get(name) is None for name in {*model.keys}.difference(by) for row in rows}) > 1:
+    if len({row.get(name) is None for name in set(model.keys).difference(by) for row in rows}) > 1:
         return False
     # Unlike `add`, `put` stores None as NULL in such a column.
     return not any(name in row and row[name] is None for name in columns.filled_in for row in rows)
 
 
 def list_keys(model: ModelInfo[Any], rows: list[Values]) -> list[tuple[Any, ...]]:
-    return [*zip(*(values_of(name, rows) for name in model.keys), strict=True)]
+    return list(zip(*(values_of(name, rows) for name in model.keys), strict=True))
 
 
 def encode_keys(model: ModelInfo[Any], names: Names, rows: list[Values]) -> list[list[Any]]:

@@ -149,7 +149,7 @@ class InsertWrite(Write):
         # RETURNING does not promise the order of the rows.
         model = self._insert.model
         (results,) = self.results
-        positions = [[*self._insert.returned].index(name) for name in model.keys]
+        positions = [list(self._insert.returned).index(name) for name in model.keys]
         if self._insert.has_generated_key:  # The sequence has numbered the rows in ascending order.
             return sorted(results, key=itemgetter(*positions))
         key_columns = [[result[position] for result in results] for position in positions]
@@ -229,7 +229,7 @@ def bind_inserts(plain: PlainModel, rows: list[Values]) -> list[InsertWrite]:
 def bind_updates(plain: PlainModel, changes: list[Change]) -> list[UpdateWrite]:
     """Return the writes that update the rows in the order of their keys, so that transactions do not deadlock."""
     groups = groupby(sorted(changes, key=itemgetter(0)), itemgetter(2))
-    return [UpdateWrite(compile_update(plain, names), [*group]) for names, group in groups]
+    return [UpdateWrite(compile_update(plain, names), list(group)) for names, group in groups]
 
 
 def bind_deletes(plain: PlainModel, states: list[InstanceState[Any]]) -> DeleteWrite:

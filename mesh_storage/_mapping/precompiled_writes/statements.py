@@ -93,11 +93,11 @@ class RowStatement:
         ordered = self.statement.numbered.values(columns)
         if not ordered:  # The statement has no parameters, as when every column gets its default on the server.
             return [()] * count
-        return [*zip(*ordered, strict=True)]
+        return list(zip(*ordered, strict=True))
 
     def _create_parameter(self, kind: str, column: Any, prefix: str = "") -> Parameter:
         # A column's own name could be that of another parameter, or contain a character such as `%`.
-        position = [*self.model.table.c.keys()].index(column.key)
+        position = list(self.model.table.c.keys()).index(column.key)
         return Parameter(internal(kind, position), prefix + column.key, column, self._attributes.get(column))
 
     def _bind_attribute(self, column: Any) -> Any:
@@ -123,7 +123,7 @@ class RowStatement:
 
     def _build_row_conditions(self, prefix: str = "", *, compares_version: bool) -> list[Any]:
         mapper = self.model.mapper
-        columns: list[Any] = [*mapper.primary_key]
+        columns: list[Any] = list(mapper.primary_key)
         if compares_version:
             columns.append(mapper.version_id_col)
         self.conditions = [self._create_parameter("old", column, prefix) for column in columns]
@@ -137,7 +137,7 @@ class RowStatement:
         own = {parameter.name: parameter for parameter in parameters if parameter}
         _, values = query.bound({})
         self._constants = {name: value for name, value in values.items() if name not in own}
-        taken = {*values}
+        taken = set(values)
         for parameter in own.values():
             if parameter.label.isidentifier() and parameter.label not in taken:
                 parameter.name = parameter.label

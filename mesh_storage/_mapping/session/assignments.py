@@ -121,12 +121,12 @@ def discarding_on_error(session: Session, states: Collection[State]) -> Generato
     If a validator rejects the second value, and the caller continues, neither the first value nor its audit row may
     be committed.
     """
-    pending = {*get_new(session)}
-    edited = {state: {*originals_of(state)} for state in states if state.persistent}
+    pending = set(get_new(session))
+    edited = {state: set(originals_of(state)) for state in states if state.persistent}
     try:
         yield
     except Exception:
-        for state in {*get_new(session)} - pending:
+        for state in set(get_new(session)) - pending:
             expunge_alone(session, state.obj())
         for state, earlier in edited.items():
             for name in originals_of(state).keys() - earlier:

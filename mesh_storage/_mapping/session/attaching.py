@@ -86,14 +86,14 @@ def attach(
         if state.session is not session:
             scopes.admit(state)
     detached = [state for state, first in representatives.items() if state is first and state.detached]
-    outside = [state.obj() for state in {*representatives.values()} if not state.persistent]
+    outside = [state.obj() for state in set(representatives.values()) if not state.persistent]
     if assignments:
         repeat_assignments(session, representatives, assignments)
 
     # Move the changes of the duplicates.
     changes = [change for state in representatives for change in reachable[state]]
     duplicates = Duplicates({state: first for state, first in representatives.items() if state is not first})
-    given = {*roots}
+    given = set(roots)
     copies = [(state.obj(), first.obj()) for state, first in duplicates.items() if state.modified or state in given]
     if duplicates:  # The session's own changed objects may refer to a duplicate too.
         own = [instance_state(entity) for entity in (*session.new, *session.dirty)]
@@ -126,7 +126,7 @@ def stand_alone(session: Session, states: list[State]) -> bool:
     if has_relationships(states) or any(state.session_id for state in states):
         return False
     keys = [state.key for state in states if state.key is not None]
-    return len({*keys}) == len(keys) and not any(key in session.identity_map for key in keys)
+    return len(set(keys)) == len(keys) and not any(key in session.identity_map for key in keys)
 
 
 def traverse(session: Session, roots: list[State]) -> dict[State, list[RelationshipChange]]:
@@ -135,13 +135,13 @@ def traverse(session: Session, roots: list[State]) -> dict[State, list[Relations
         return {state: [] for state in roots}
     reachable: dict[State, list[RelationshipChange]] = {}
     # Visit the removed members last. `attach` chooses the first object for a row, so a current member takes precedence.
-    current = [*reversed(roots)]
+    current = list(reversed(roots))
     removed: list[State] = []
     while current or removed:
         state = (current or removed).pop()
         if state in reachable:
             continue
-        reachable[state] = [] if state.session is session else [*_list_changes(state)]
+        reachable[state] = [] if state.session is session else list(_list_changes(state))
         for change in reachable[state]:
             if change.relationship.cascade.save_update:
                 current += change.current
@@ -515,7 +515,7 @@ class Duplicates(dict[State, State]):
 
     def _represent(self, states: Iterable[State]) -> list[State]:
         """Return the representatives of these objects, each only once."""
-        return [*dict.fromkeys(self.get(state, state) for state in states)]
+        return list(dict.fromkeys(self.get(state, state) for state in states))
 
     def _combine_scalars(
         self, target: RelationshipChange, changes: list[RelationshipChange], owners: list[State]
@@ -536,8 +536,8 @@ class Duplicates(dict[State, State]):
         added: set[State] = set()
         removed: set[State] = set()
         for change in changes:
-            before = {*self._represent(change.original)}
-            after = {*self._represent(change.current)}
+            before = set(self._represent(change.original))
+            after = set(self._represent(change.current))
             removed |= before - after
             # A backref cannot tell whether a many-to-many collection that is not loaded already has an item.
             if change.relationship.key in change.state.dict or change.relationship.secondary is None:

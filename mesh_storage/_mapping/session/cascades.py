@@ -65,7 +65,7 @@ def _list_affected_links(state: _State) -> list[RelationshipProperty[Any]]:
 
 def _reload_level(session: Session, outdated: OutdatedObjects, affected: list[Loaded]) -> None:
     filters = find_filters(affected)
-    for (state, link), load_filter in [*filters.items()]:
+    for (state, link), load_filter in list(filters.items()):
         is_loaded = link.key in state.dict
         is_left_to_session = _is_left_to_session(state, link)
         if is_left_to_session and is_loaded:
@@ -110,7 +110,7 @@ def _update_changed_collections(session: Session, outdated: OutdatedObjects, sta
         change = changes[state, link]
         changed = {*change.added, *change.deleted}
         kept = [member for member in members if member not in changed]
-        if {*kept} != {*change.unchanged}:
+        if set(kept) != set(change.unchanged):
             retire(state.dict[link.key])
             change.replace([*kept, *change.deleted], [*kept, *change.added], is_loaded=True)
 
@@ -127,7 +127,7 @@ def _apply_moves(session: Session, stored: Mapping[Loaded, list[Any]]) -> dict[L
                 session.expunge(child.obj())
         for parent in parents:
             members[parent, link] = [child for child in members[parent, link] if not _is_leaving(child, parent, link)]
-    return {pair: [*dict.fromkeys(states)] for pair, states in members.items()}
+    return {pair: list(dict.fromkeys(states)) for pair, states in members.items()}
 
 
 def _find_arrivals(

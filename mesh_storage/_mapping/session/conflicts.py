@@ -181,7 +181,7 @@ def keep_assignments(state: _State) -> None:
     """Make a flush write the assigned values that equal those of an earlier read, which the row may have lost."""
     model = model_of(state.class_)
     columns = preparer_of(model).columns
-    names = {*originals_of(state)}
+    names = set(originals_of(state))
     for change in RelationshipChange.find_all(state):
         if change.relationship.direction is MANYTOONE and change.unchanged:
             names.update(link.own_name for link in find_links(change.relationship))
@@ -195,7 +195,7 @@ def _flag_added_children(outdated: OutdatedObjects, changes: list[RelationshipCh
     children: list[_State] = []
     for change in changes:
         for child in outdated.columns.intersection(change.added):
-            names = {link.related_name for link in find_links(change.relationship)} - {*model_of(child.class_).keys}
+            names = {link.related_name for link in find_links(change.relationship)} - set(model_of(child.class_).keys)
             for name in (names & child.dict.keys()) - originals_of(child).keys():
                 flag_modified(child.obj(), name)
                 children.append(child)

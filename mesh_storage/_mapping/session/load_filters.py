@@ -45,7 +45,7 @@ class QueryFilters:
     """The filters of one query."""
 
     def __init__(self, options: Iterable[Any], execution_options: Mapping[str, Any] | None = None) -> None:
-        given = [*options]
+        given = list(options)
         self._steps = [step for option in given for step in list_load_steps(option)]
         self._options = tuple(
             option for option in given if isinstance(option, (LoaderCriteriaOption, UserDefinedOption))

@@ -100,7 +100,7 @@ class OutdatedObjects:
         A loop may commit often while the session holds many objects, so most steps skip most objects.
         """
         states = list_states(self._session)
-        self.columns = {*states}
+        self.columns = set(states)
         self.relationships = {state for state, _ in list_all_loaded(self._session, mappers)}
         # An object that has left the session may still be passed to `update`, which has to compare it too.
         detached = _list_detached(self.unverified.keys() - self.columns)
@@ -176,7 +176,7 @@ class OutdatedObjects:
         unchanged = (
             state for state in states if originals_of(state).keys().isdisjoint(state.mapper.relationships.keys())
         )
-        self.relationships.difference_update([*unchanged])
+        self.relationships.difference_update(list(unchanged))
 
     def refresh(self, states: set[_State], *, current: Collection[Loaded] = ()) -> None:
         """Refresh those of the objects that are outdated, reload their relationships, and continue with their children.

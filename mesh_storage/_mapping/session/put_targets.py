@@ -48,7 +48,7 @@ def match_rows(session: Session, entities: list[Any], by: Names, *, nulls_count:
         preparer.check_for_session(entity, key)
         nulls = [name for name, value in key.items() if value is None]
         # No row can match if the key depends on a parent that has no row yet, or lacks a part of the primary key.
-        if has_new_parent or (nulls and not {*nulls}.isdisjoint(model.keys)):
+        if has_new_parent or (nulls and not set(nulls).isdisjoint(model.keys)):
             new.append(entity)
             continue
         if nulls and not nulls_count:
@@ -66,7 +66,7 @@ def match_rows(session: Session, entities: list[Any], by: Names, *, nulls_count:
     found = _find_rows(session, [keyed[key] for key in sorted(keyed)], by, lock=False)
     found = _prefer_own_rows(session, found, by)
     matched = [repr(get_row_key(entity, row)) for entity, row in found if row]
-    if len({*matched}) < len(matched):  # The server considers two of the keys equal.
+    if len(set(matched)) < len(matched):  # The server considers two of the keys equal.
         raise preparer_of(model_of(entities[0].__class__)).duplicate_key(by)
     for entity, row in found:
         _check_version(entity, row)
@@ -172,7 +172,7 @@ def _prefer_own_rows(session: Session, found: list[Found], by: Names) -> list[Fo
     for entity, row in found:
         model = model_of(entity.__class__)
         own = preparer_of(model).find_key(entity)
-        if {*by} != {*model.keys} and not any(value is None or is_sql(value.__class__) for value in own):
+        if set(by) != set(model.keys) and not any(value is None or is_sql(value.__class__) for value in own):
             is_own = row and model.canonical_key(own) == model.canonical_key([row[name] for name in model.keys])
             if not is_own:
                 doubtful.append(entity)
@@ -250,12 +250,12 @@ def find_stored(
         groups[tuple(value is None for value in key)][number] = key
     found: list[Any] = [None] * len(keys)
     for nulls, group in groups.items():
-        numbers = [*group]
+        numbers = list(group)
         if len(group) == 1 and not any(is_sql(value.__class__) for value in keys[numbers[0]]):
             parameters = {internal("key", number): value for number, value in enumerate(keys[numbers[0]])}
             results = [(0, session.execute(_select_one(model, names, nulls, lock=lock), parameters))]
         else:
-            matching = _select_matching(model, names, [*group.values()])
+            matching = _select_matching(model, names, list(group.values()))
             queries = ((start, _locked(model, query, lock=lock)) for start, query in matching)
             results = [(start, session.execute(query, execution_options=model.forced_plan)) for start, query in queries]
         for start, rows in results:

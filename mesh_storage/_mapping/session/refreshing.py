@@ -74,7 +74,7 @@ def _load_batch(session: Session, mapper: Mapper[Any], names: tuple[str, ...], e
         wanted = [identity[0] for identity in by_identity]
     else:
         compared = tuple_(*key)
-        wanted = [*by_identity]
+        wanted = list(by_identity)
     is_wanted = compared.in_(bindparam(None, wanted, type_=compared.type, expanding=True))
     query = select(*key, *columns).select_from(mapper.persist_selectable).where(is_wanted)
 
@@ -109,7 +109,7 @@ def _load_through_session(session: Session, entities: list[Any], names: tuple[st
             for entity in entities:
                 session.expire(entity, names)
             session.scalars(query).unique(id).all()
-            entities = [entity for entity in entities if not inspect(entity).dict.keys() >= {*names}]
+            entities = [entity for entity in entities if not inspect(entity).dict.keys() >= set(names)]
         for entity in entities:
             session.refresh(entity, names)
 

@@ -75,7 +75,7 @@ def reload_relationships(session: Session, filters: Mapping[Loaded, LoadFilter])
             if shared is None:
                 _reload_members(session, link, group)
             else:
-                _load(session, link, [*group], shared)
+                _load(session, link, list(group), shared)
         finally:
             unloaded.restore()
 
@@ -105,9 +105,9 @@ def _reload_members(session: Session, link: RelationshipProperty[Any], group: di
     """Load those of the known members that still belong to their parents, in their former order."""
     identities = [key[1] for load_filter in group.values() for key in load_filter.members or ()]
     if identities and link.entity.is_aliased_class:
-        _load(session, link, [*group], WHOLE)
+        _load(session, link, list(group), WHOLE)
     elif identities:
-        _load(session, link, [*group], LoadFilter((model_of(link.mapper.class_).has_any_key(identities),)))
+        _load(session, link, list(group), LoadFilter((model_of(link.mapper.class_).has_any_key(identities),)))
     for state, load_filter in group.items():
         if link.key in state.dict or not identities:
             found = {instance_state(member).key: member for member in list_related(state.dict, link)}
@@ -123,7 +123,7 @@ def _keep_or_retire(entity: Any, link: RelationshipProperty[Any], former: Any) -
     before = [id(member) for member in list_related({link.key: former}, link)]
     now = [id(member) for member in members]
     has_same_keys = not hasattr(former, "keys") or former.keys() == attributes[link.key].keys()
-    has_same_members = before == now if link.order_by else {*before} == {*now}
+    has_same_members = before == now if link.order_by else set(before) == set(now)
     if has_same_keys and has_same_members:
         attributes[link.key] = former
         return

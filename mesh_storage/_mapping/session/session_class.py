@@ -134,7 +134,7 @@ def _check_async_class(given: object) -> None:
         return
     names = {
         name
-        for subclass in {*given.__mro__} - {*AsyncSession.__mro__}
+        for subclass in set(given.__mro__) - set(AsyncSession.__mro__)
         for name, member in vars(subclass).items()
         # Python stores the annotations of a class as a function.
         if (inspect.isroutine(member) or isinstance(member, property)) and not name.startswith("__annotate")

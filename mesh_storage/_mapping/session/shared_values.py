@@ -144,7 +144,7 @@ class SharedValues:
                 self.copy_borrowed([(state, name)])
 
     def copy_borrowed(self, attributes: Iterable[Attribute]) -> None:
-        for state, name in [*attributes]:
+        for state, name in list(attributes):
             self.inserted.discard((state, name))
             containers = self.borrowed.pop((state, name), None)
             if not containers or not is_own(state, name) or name in changed_since_read(state):
@@ -178,7 +178,7 @@ class SharedValues:
         _, root, holder = self._roots.get(id(value), (value, value, state))
         if holder is not state or _find_name(state, root):
             return False
-        return not isinstance(value, TrackedLabels) and {*get_owners(value)} <= {state}
+        return not isinstance(value, TrackedLabels) and set(get_owners(value)) <= {state}
 
     def _explore(self) -> None:
         """Record the owners of nested containers. A value that has changed since its read may have taken some."""
@@ -297,7 +297,7 @@ def _copy_parts(value: object, ids: Container[int]) -> None:
 def _copy_assigned(state: _State, name: str) -> None:
     value = state.dict[name]
     # SQLAlchemy has made a `Mutable` wrapper for this object alone, but the wrapper shares the nested values.
-    if [*get_owners(value)] == [state]:
+    if list(get_owners(value)) == [state]:
         for key, part in _list_parts(value):
             _set_part(value, key, copy_value(part))
     else:
@@ -338,9 +338,9 @@ def _list_parts(container: object) -> Iterator[tuple[Any, object]]:
     """Yield the dicts and lists that a value contains directly, with their keys or indexes."""
     items: list[tuple[Any, object]] = []
     if isinstance(container, dict):
-        items = [*cast("dict[Any, object]", container).items()]
+        items = list(cast("dict[Any, object]", container).items())
     elif isinstance(container, list):
-        items = [*enumerate(cast("list[object]", container))]
+        items = list(enumerate(cast("list[object]", container)))
     return (item for item in items if isinstance(item[1], (dict, list)))
 
 

@@ -106,7 +106,7 @@ class StoredValues:
         self.added_or_deleted.add(state)
 
     def list_written(self) -> list[_State]:
-        return [*self._before_write]
+        return list(self._before_write)
 
     def is_written(self, entity: Any) -> bool:
         return instance_state(entity) in self._before_write
@@ -135,7 +135,7 @@ class StoredValues:
 
     def restore(self) -> None:
         """Make the objects that a rollback has expired readable again. Call this after detaching them."""
-        saved = [(state.obj(), state, values) for state, values in [*self._before_rollback.items()]]
+        saved = [(state.obj(), state, values) for state, values in list(self._before_rollback.items())]
         detached = [(entity, state, values) for entity, state, values in saved if entity is not None and state.detached]
         for entity, state, values in detached:
             names = (values.keys() - state.dict.keys()).difference(state.mapper.relationships.keys())

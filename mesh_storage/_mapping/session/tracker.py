@@ -202,7 +202,7 @@ class SessionTracker:
             return []
         changed = self._scan_objects(self._kept, self._scans[None])
         # Drop the references, and keep the objects that survive. `changed` keeps those alive that a flush has to write.
-        states = [*self._kept]
+        states = list(self._kept)
         self._kept.clear()
         if collects:
             gc.collect()
@@ -241,12 +241,12 @@ class SessionTracker:
 
     def _scan_objects(self, states: Collection[_State], scan: DocumentScan) -> list[tuple[object, str]]:
         candidates = scan.list_suspects(states) if len(states) >= _MIN_SCANNED else states
-        suspects = {*candidates}
+        suspects = set(candidates)
         # The scan sees only the values that were read, and an edited object may have been assigned another.
         for state in get_modified(self._session):
             if not originals_of(state).keys().isdisjoint(get_documents(state)):
                 suspects.add(state)
-        return [*self.changed_in_place(_get_objects(suspects))]
+        return list(self.changed_in_place(_get_objects(suspects)))
 
     def changed_in_place(self, entities: Iterable[object]) -> Iterator[tuple[object, str]]:
         """Yield (object, attribute name) for each JSON value of these objects that was changed in place."""
@@ -277,7 +277,7 @@ class SessionTracker:
         if statement.loaded_mapper is not None and self._may_read_other_tables(statement, identities, catalog):
             return self.find_silent_changes()
         if identities is not None:  # The statement names its rows, as `get` does, so only their objects matter.
-            return [*self.changed_in_place(self._find_by_identities(statement, identities))]
+            return list(self.changed_in_place(self._find_by_identities(statement, identities)))
         mappers = [mapper for mapper in self._list_mappers(statement) if mapper not in self.plain_mappers]
         if not mappers:
             return []

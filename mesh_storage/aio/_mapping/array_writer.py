@@ -85,7 +85,7 @@ class AsyncArrayWriter[M]:
             else:
                 preparer.check_for_session(entity, values)
         # Concurrent calls lock their rows in the same order, so that they do not deadlock.
-        new.sort(key=lambda number: repr([*keys[number].values()]))
+        new.sort(key=lambda number: repr(list(keys[number].values())))
         for number in new:
             vars(entities[number]).update(keys[number])
         added = [entities[number] for number in new]
@@ -115,7 +115,7 @@ class AsyncArrayWriter[M]:
         versions: dict[str, Any] = {}
         if self._transaction.session is not None:
             identity_map = session_of(self._transaction).identity_map
-            position = [*model.columns].index(preparer_of(model).columns.version or "")
+            position = list(model.columns).index(preparer_of(model).columns.version or "")
             for row in found.values():
                 if (own := identity_map.get(model.mapper.identity_key_from_primary_key(row[:1]))) is not None:
                     held[row[0]] = instance_state(own)
@@ -161,7 +161,7 @@ class AsyncArrayWriter[M]:
         for number, key in enumerate(keys):
             groups[tuple(value is None for value in key.values())].append(number)
         queries = [(arrays.find(model, by, [keys[n] for n in numbers]), numbers) for numbers in groups.values()]
-        if len({(*key.values(),) for key in keys}) < len(keys):
+        if len({tuple(key.values()) for key in keys}) < len(keys):
             raise preparer_of(model).duplicate_key(by)
         found: dict[int, Row] = {}
         for query, numbers in queries:

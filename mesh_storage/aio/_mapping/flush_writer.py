@@ -446,7 +446,7 @@ def _flag_untracked_documents(entity: Any, row: dict[str, Any]) -> None:
     """
     model = model_of(entity.__class__)
     state = instance_state(entity)
-    untracked = {*model.documents} - mutation_tracking.get_documents(state).keys() - originals_of(state).keys()
+    untracked = set(model.documents) - mutation_tracking.get_documents(state).keys() - originals_of(state).keys()
     values = {name: state.dict[name] for name in untracked if state.dict.get(name) is not None}
     for name in find_differences(model, values, row):
         if model.mapper.version_id_col is None:

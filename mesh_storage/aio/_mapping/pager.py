@@ -29,13 +29,13 @@ class AsyncPager[M]:
         listing = self._listing
         if isinstance(after, StreamCursor) and not listing.has_fixed_order():
             entities, cursor = await self._read_by_keys(after, limit)
-            return Page([*entities], cast("Any", cursor))
+            return Page(list(entities), cast("Any", cursor))
         place = None if after is None or isinstance(after, StreamCursor) else listing.after(after)
         rows, entities = await self.select_batch(place, limit + 1, limit)
         # The query has asked for one more row, which tells whether another page follows.
         if len(rows) <= limit:
-            return Page([*entities], None)
-        return Page([*entities], listing.cursor(listing.place(rows[limit - 1])))
+            return Page(list(entities), None)
+        return Page(list(entities), listing.cursor(listing.place(rows[limit - 1])))
 
     async def stream(self, size: int) -> AsyncGenerator[M]:
         """Yield each object once, even if the caller changes the values by which they are sorted."""
@@ -77,7 +77,7 @@ class AsyncPager[M]:
         ranks = {key: rank for rank, key in enumerate(keys[start : start + size])}
         if not ranks:
             return (), None
-        batch = listing.restrict([*ranks])
+        batch = listing.restrict(list(ranks))
         rows, entities = await reader.select_batch(batch, self._load, None, _ALL_ROWS, _ALL_ROWS)
         # A key that was rewritten in an equal form, such as 1.50 for 1.5, has no rank.
         order = [ranks.get(batch.place(row)[: len(listing.model.keys)], size) for row in rows]

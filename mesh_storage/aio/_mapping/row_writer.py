@@ -83,7 +83,7 @@ class AsyncRowWriter[M]:
         try:
             await self._execute(writes, rows)
         except Exception:  # As in a flush, a retry keeps the default keys of the statements that succeeded.
-            self._fill([*takewhile(lambda write: write.row_count == len(write.rows), writes)])
+            self._fill(list(takewhile(lambda write: write.row_count == len(write.rows), writes)))
             raise
         self._fill(writes)
         new_objects.mark_written(self._model, states, rows)
@@ -101,7 +101,7 @@ class AsyncRowWriter[M]:
             return None
         keys = put_queries.encode_keys(model, by, given)
         order = put_queries.describe_keys(model, by, keys)
-        if len({*order}) < len(order):  # Two objects have the same key, which the flush path reports.
+        if len(set(order)) < len(order):  # Two objects have the same key, which the flush path reports.
             return None
         if by == model.keys and self._holds_any_key(given):  # The flush path would repeat the search.
             return None
@@ -183,7 +183,7 @@ class AsyncRowWriter[M]:
         if not deletion.row_count:  # The DELETE has not been sent yet, or has matched no row.
             if not rows:
                 return False
-            if version is not None and rows[0][[*model.columns].index(version)] != expected[version]:
+            if version is not None and rows[0][list(model.columns).index(version)] != expected[version]:
                 return None
             if held is None:
                 await self._send_writes([deletion])
@@ -309,7 +309,7 @@ class AsyncRowWriter[M]:
         batch = Batch(query, [query.numbered.values(parameters)])
         await self._send([batch], given)
         stored = put_queries.index_by_position(model, batch.results[0])
-        distinct = {*put_queries.list_keys(model, [*stored.values()])}
+        distinct = set(put_queries.list_keys(model, list(stored.values())))
         return stored if len(distinct) == len(batch.results[0]) else None
 
     async def _has_other_rows(self, by: Names, given: list[Values], stored: dict[int, Values]) -> bool:
@@ -320,7 +320,9 @@ class AsyncRowWriter[M]:
         own = await self._search(model.keys, put_queries.encode_keys(model, model.keys, given), given, locks=False)
         if own is None or not own.keys() <= stored.keys():
             return True
-        return put_queries.list_keys(model, [*own.values()]) != put_queries.list_keys(model, [stored[n] for n in own])
+        return put_queries.list_keys(model, list(own.values())) != put_queries.list_keys(
+            model, [stored[n] for n in own]
+        )
 
     @asynccontextmanager
     async def _undoing(self, *, is_needed: bool, is_first_statement: bool) -> AsyncGenerator[None]:

@@ -380,7 +380,7 @@ class AsyncPrecompiledReader[M]:
         return model.load(rows)
 
     async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: RowLock) -> list[M]:
-        entities = [*self._model.load(rows)]
+        entities = list(self._model.load(rows))
         if load and entities:
             await self._load_related(entities, load, for_update)
         return entities
@@ -430,7 +430,7 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
             return []
         session = session_of(self._transaction)
         outdated = session.outdated
-        entities = [*self._build(self._model, rows, for_update)]
+        entities = list(self._build(self._model, rows, for_update))
         if not load and not outdated.relationships:  # Most reads end here, because `_build` has refreshed the columns.
             return entities
         states = {instance_state(entity) for entity in entities}
@@ -442,7 +442,9 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
         if request.doubts:
             await _call_translated(self._transaction, footprint, request.resolve_doubts)
         if not outdated.relationships.isdisjoint(states | list_members(requested)):
-            await _call_translated(self._transaction, footprint, lambda: outdated.refresh(states, current={*requested}))
+            await _call_translated(
+                self._transaction, footprint, lambda: outdated.refresh(states, current=set(requested))
+            )
         return entities
 
 

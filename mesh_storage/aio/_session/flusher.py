@@ -328,7 +328,7 @@ class AsyncFlusher:
     def check_listener_edits(self) -> None:
         """In `after_flush`, raise if a `before_update` listener has changed JSON in place, too late to be written."""
         if events_of(self._session).before_flush:  # A listener may have changed further objects.
-            self._flushed = [*self._session.dirty]
+            self._flushed = list(self._session.dirty)
         if self._tracker.has_documents:
             listened = (entity for entity in self._flushed if events_of(instance_state(entity).mapper).before_update)
             for entity, name in self._tracker.changed_in_place(listened):

@@ -184,7 +184,7 @@ class AsyncSessionLifecycle:
         mappers = [mapper for mapper in list_mappers(written) if mapper.version_id_col not in LIBRARY_OBJECTS]
         triggered = [mapper for mapper in mappers if self._flusher.has_write_trigger(list_table_names(mapper))]
         for _, states in group_by_mapper(written, triggered):
-            self._outdated.refresh_keeping_versions({*states})
+            self._outdated.refresh_keeping_versions(set(states))
 
     def follow_commit(self, is_last: bool) -> None:  # noqa: FBT001 - it is called in a greenlet
         """Update the session after the server has committed. Its objects stay persistent, and keep their values."""
@@ -262,7 +262,7 @@ class AsyncSessionLifecycle:
         if self._session.in_transaction():  # Otherwise, SQLAlchemy expires nothing.
             self._outdated.forget_expired()
             # Do not wait for `after_rollback`. On a lost connection, SQLAlchemy expires the objects without that event.
-            self._stored.save_before_rollback([*self._session.identity_map.values()])
+            self._stored.save_before_rollback(list(self._session.identity_map.values()))
         if not self._is_sessions_rollback and self.awaits_rollback():
             self._discard_late_changes()
         try:
@@ -291,7 +291,7 @@ class AsyncSessionLifecycle:
         if savepoint is not None:
             self._nested.prepare_rollback(savepoint)
         elif not self._is_following_rollback:
-            self._stored.save_before_rollback([*self._session.identity_map.values()])
+            self._stored.save_before_rollback(list(self._session.identity_map.values()))
         if self._is_following_rollback or transaction.is_waiting:
             return
         connection = transaction.connection

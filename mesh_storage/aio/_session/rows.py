@@ -55,7 +55,7 @@ class AsyncSessionRows:
         As in a query, a known object keeps its values unless they are expired or outdated, or `is_refresh` is true.
         """
         autobegin(self._session)
-        built = [*entities]  # The states refer to them only weakly.
+        built = list(entities)  # The states refer to them only weakly.
         joined = built.copy()
         states = [instance_state(entity) for entity in built]
         new = {state.key: state for state in states}
@@ -84,8 +84,8 @@ class AsyncSessionRows:
         """Return the row or None for each key, given the values of each attribute, unless the Session has to read."""
         if model.computed or not may_bypass_session(self._transaction, model, READS):
             return None
-        sent = [model.values[name].send_many([*values]) for name, values in keys.items()]
-        rows = call_back(self._transaction.fetch_all(*bind_search(model, (*keys,), sent, locks=lock)))
+        sent = [model.values[name].send_many(list(values)) for name, values in keys.items()]
+        rows = call_back(self._transaction.fetch_all(*bind_search(model, tuple(keys), sent, locks=lock)))
         stored = index_by_position(model, rows)
         return [stored.get(position) for position in range(len(sent[0]))]
 

@@ -365,7 +365,7 @@ class AsyncJoinedSession(HookedSession):
 
     def merge_all[T](self, instances: Iterable[T], *, load: bool = True, **options: Any) -> Sequence[T]:
         """Like `merge`, which SQLAlchemy's method does not call."""
-        entities = [*instances]
+        entities = list(instances)
         return self._merge_with(partial(super().merge_all, entities, load=load, **options), entities, load=load)
 
     def _merge_with[T](self, merge: Callable[[], Sequence[T]], entities: list[T], *, load: bool) -> Sequence[T]:
@@ -434,7 +434,7 @@ class AsyncJoinedSession(HookedSession):
         """Return the objects to delete. An argument of `put` or `update` stands for the session's object."""
         if self._joined.binding is not None:
             check_tenant(self._joined, self._joined.binding)
-        entities = [*given]
+        entities = list(given)
         detached = self._joined.objects.detached
         for number, entity in enumerate(entities):
             is_argument = detached is not None and hasattr(entity, STATE) and instance_state(entity) in detached
@@ -456,7 +456,7 @@ class AsyncJoinedSession(HookedSession):
 
     def bulk_save_objects(self, objects: Iterable[object], *args: Any, **kwargs: Any) -> None:
         """Compare the outdated objects with their rows before the write, after which they would conflict with it."""
-        entities = [*objects]
+        entities = list(objects)
         unverified = [
             entity for entity in entities if entity in self and instance_state(entity) in self.outdated.unverified
         ]
