@@ -190,7 +190,8 @@ class FlushPlan:
         changes = self._admit(state)
         if has_explicit_nulls(state):
             raise _NotPlainError
-        for value in state.dict.values():
+        values: dict[str, object] = state.dict
+        for value in values.values():
             kind: type = type(value)
             if is_sql(kind):
                 raise _NotPlainError

@@ -218,7 +218,7 @@ def _find_rows(
     session: Session, entities: list[Any], by: Names, keys: Sequence[dict[str, Any]] = (), *, lock: bool
 ) -> list[Found]:
     """Pair each object with the row that has its values for `by`, or else with an empty dict."""
-    sources = keys or [vars(entity) for entity in entities]
+    sources = keys or [entity.__dict__ for entity in entities]
     values = [[source.get(name) for name in by] for source in sources]
     rows: dict[int, Any] = {}
     classes: list[type] = [type(entity) for entity in entities]

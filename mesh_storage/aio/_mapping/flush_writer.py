@@ -383,7 +383,7 @@ class AsyncFlushWriter[M]:
                     scopes.admit(state)
                     attaching.unload_former_children(state)
             preparer_of(self._model).unset_omitted(entities)
-            with naming_field(self._transaction, self._model, (vars(entity) for entity in entities)):
+            with naming_field(self._transaction, self._model, (entity.__dict__ for entity in entities)):
                 yield
         except Exception:
             if not self._transaction.has_failed():  # Otherwise, the rollback restores them.
