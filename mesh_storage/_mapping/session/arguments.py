@@ -64,12 +64,15 @@ class Arguments:
         """After the write, give the caller's objects their keys, versions and other stored values."""
         session = self._session
         self._objects.scopes.forget(instance_state(copied) for copied in self._copies.values())
-        # Leave those related objects as they are that the call has only passed through.
+        # The cascade also reaches objects that the write has left alone, such as the unchanged parent of an argument.
+        # Results go only to the arguments, the new or changed objects, and those that have entered or left a
+        # relationship.
         changes = [change for group in self._outside.values() for change in group]
         affected = self._roots.union(*(change.added for change in changes), *(change.deleted for change in changes))
         written = [state for state in self._copies if state.modified or state.key is None or state in affected]
         related = [LoadedRelationships(state.obj()) for state in written if self._are_related]
-        # From here on, an edit of the caller's object must not reach the session's through a shared value.
+        # `copy_objects` has given each copy the very dicts and lists of its original. If the caller later changed one
+        # of them in place, the commit would store that change through the copy, so the copy now gets its own.
         for state, copied in self._copies.items():
             copy_shared_documents(instance_state(copied), {id(value) for value in state.dict.values()})
             copy_assigned_labels(copied)
@@ -91,7 +94,8 @@ class Arguments:
             link = change.relationship
             if link.key in originals_of(state):
                 change.settle(None)
-            # A backref has made the session's objects refer to the caller's.
+            # After `Host(disks=[disk])` with a disk of the session, the backref has set `disk.host` to the caller's
+            # object, which stays outside. The disk has to refer to the session's object for that row instead.
             for member in change.added:
                 if own is not None and change.backref is not None and member.session is self._session:
                     backref = RelationshipChange(member, member.mapper.relationships[change.backref])

@@ -56,7 +56,9 @@ def list_assignments(found: Iterable[tuple[Any, Mapping[str, Any]]]) -> dict[Sta
 def _has_missed_row(state: State, name: str, read: Any, row: Mapping[str, Any]) -> bool:
     if not state.has_identity:
         return True
-    if read is NO_VALUE:  # A flagged change in place has no former value either, but is no assignment.
+    # The history lacks the former value if the attribute was assigned without being loaded, or if `flag_modified` has
+    # marked a change in place. The latter is not an assignment, and leaves the attribute its own value.
+    if read is NO_VALUE:
         return not is_own(state, name)
     return bool(find_differences(model_of(state.class_), {name: read}, row))
 
@@ -70,7 +72,8 @@ def repeat_assignments(
             target = representatives[state]
             if target.detached:
                 attach_alone(session, target)
-            # A listener that keeps a history in a collection has already added its entry to the outside object.
+            # A listener may append an audit entry to a collection for each assignment. It has already done so for the
+            # outside object, so the second entry that the events below produce has to be discarded.
             extended = [
                 RelationshipChange(target, change.relationship)
                 for change in RelationshipChange.find_all(state)
@@ -89,7 +92,8 @@ def _fire_events(source: State, target: State, assigned: Assignments) -> None:
     documents = model_of(source.class_).documents
 
     def copy_documents(values: Mapping[str, Any]) -> dict[str, Any]:
-        # A validator may convert a dict in place.
+        # A validator may change the dict that it gets in place. Its result is ignored here, so it must not get the
+        # caller's dict or that of the row.
         return {name: copy_unchecked(value) if name in documents else value for name, value in values.items()}
 
     values = copy_documents({name: source.dict[name] for name in assigned.unchecked})

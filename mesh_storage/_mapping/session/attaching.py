@@ -90,12 +90,14 @@ def attach(
     if assignments:
         repeat_assignments(session, representatives, assignments)
 
-    # Move the changes of the duplicates.
+    # If the caller has passed two reads of one row, only the representative is flushed. Give it the other's changes.
     changes = [change for state in representatives for change in reachable[state]]
     duplicates = Duplicates({state: first for state, first in representatives.items() if state is not first})
     given = set(roots)
     copies = [(state.obj(), first.obj()) for state, first in duplicates.items() if state.modified or state in given]
-    if duplicates:  # The session's own changed objects may refer to a duplicate too.
+    if duplicates:
+        # After `disk.host = duplicate`, an object of the session refers to a duplicate too. That relationship has to
+        # get the representative instead.
         own = [instance_state(entity) for entity in (*session.new, *session.dirty)]
         duplicates.merge([*changes, *(change for state in own for change in RelationshipChange.find_all(state))])
 
@@ -172,14 +174,17 @@ def _list_changes(state: State) -> Iterator[RelationshipChange]:
     """Yield the loaded or changed relationships of an object outside the session."""
     for link in state.mapper.relationships:
         if link.viewonly:
-            # The node state that was loaded with a node is never written with it, so an edit would be lost.
+            # A node may have been loaded together with its `NodeState`, which no flush writes. If the caller has edited
+            # that entry, writing the node would silently leave the edit out, so raise instead.
             entry = state.dict.get(link.key)
             if isinstance(entry, NodeState):
                 check_stored(entry)
         elif link.key in state.dict or link.key in originals_of(state):
             change = RelationshipChange(state, link)
             gone = [member for member in change.deleted if member.deleted]
-            if gone:  # An earlier flush has already deleted these orphans.
+            if gone:
+                # The history may still list an orphan that an earlier flush has deleted. That removal is already
+                # stored.
                 change.forget(gone)
                 change = RelationshipChange(state, link)
             yield change
@@ -191,7 +196,8 @@ def take_over(entity: Any, row: Mapping[str, Any], values: Mapping[str, Any]) ->
     state = instance_state(entity)
     unchanged = (row.keys() - values.keys()).intersection(model.documents)
     for name in unchanged:
-        # The caller may hold the object's own value, and change it again.
+        # After `settings = host.settings`, the caller may go on changing that dict in place. The object therefore keeps
+        # its own value as long as it equals the row's.
         if not mutation_tracking.is_own(state, name) or find_differences(model, {name: state.dict[name]}, row):
             state.dict[name] = row[name]
     state.dict.update({name: value for name, value in row.items() if name not in model.documents}, **values)
@@ -242,7 +248,8 @@ def list_linked_by_backrefs(session: Session, entities: Iterable[Any]) -> list[A
                 is_used = link.key in state.dict or link.key in originals_of(state)
                 if is_used and link.cascade.save_update and link.back_populates:
                     change = RelationshipChange(state, link)
-                    # After an autoflush, a new object no longer counts as added.
+                    # An autoflush since the assignment has reset the history without storing the outside object. That
+                    # object then counts as unchanged, and only its missing key shows that it is new.
                     linked += [*change.added, *(member for member in change.unchanged if member.key is None)]
     return [state.obj() for state in dict.fromkeys(linked) if state.session is not session and not state.was_deleted]
 
@@ -311,7 +318,9 @@ def prepare_new(session: Session, entity: Any) -> None:
     columns = preparer.columns
     attributes = state.dict
     for name in columns.fixed & attributes.keys():
-        # Other rows may refer to a number that the caller has chosen, so the server has to refuse it, not replace it.
+        # A value in a column that the caller cannot set is normally dropped. However, other rows may refer to a number
+        # that the caller has chosen for an identity column, so the server has to refuse it instead of silently
+        # assigning another.
         is_chosen = name in columns.identities and (name in model.keys or not state.has_identity)
         if not is_chosen or attributes[name] is None:
             del attributes[name]
@@ -324,7 +333,8 @@ def prepare_new(session: Session, entity: Any) -> None:
             del attributes[relationship.key]
             originals_of(state).pop(relationship.key, None)
     is_listened = has_insert_listener(model.mapper)
-    if is_listened:  # The flush leaves the values of such a model unchecked.
+    if is_listened:
+        # The flush skips its validation for a model with a `before_insert` listener, so validate the object here.
         preparer.check_assigned(entity)
     missing = [name for name in columns.required if attributes.get(name) is None]
     # A listener may still fill in a missing value, and an assigned parent supplies its foreign key. For any other
@@ -511,7 +521,9 @@ class Duplicates(dict[State, State]):
             parents_of(item)[id(link)] = state
         for duplicate, representative in self.items():
             _copy_columns(duplicate, representative)
-            parents_of(duplicate).clear()  # Otherwise, a later write would delete it as an orphan.
+            # If the duplicate was removed from a collection, SQLAlchemy remembers it as an orphan, and a later write of
+            # it would delete the row. Its representative has taken over that removal.
+            parents_of(duplicate).clear()
 
     def _represent(self, states: Iterable[State]) -> list[State]:
         """Return the representatives of these objects, each only once."""
@@ -539,7 +551,8 @@ class Duplicates(dict[State, State]):
             before = set(self._represent(change.original))
             after = set(self._represent(change.current))
             removed |= before - after
-            # A backref cannot tell whether a many-to-many collection that is not loaded already has an item.
+            # After `tag.hosts.append(host)`, the backref records an addition to `host.tags` even if that collection is
+            # not loaded, and already has the tag in the database. Such a record does not count as an addition.
             if change.relationship.key in change.state.dict or change.relationship.secondary is None:
                 added |= after - before
         added.difference_update(self._represent(item for change in changes for item in change.deleted))

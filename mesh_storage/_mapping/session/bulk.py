@@ -87,7 +87,8 @@ def _has_one_table(model: ModelInfo[Any]) -> bool:
 def _execute(
     session: Session, model: ModelInfo[Any], statement: Any, written: IdentityKeys | None, *, is_keyed: bool
 ) -> int:
-    # With `written`, the caller refreshes the session's objects itself.
+    # If the session has objects, `"fetch"` makes SQLAlchemy update those whose rows the statement changes. A caller
+    # that passes `written` refreshes them itself, so it needs only their keys.
     needs_sync = session.identity_map and written is None
     options: dict[str, Any] = {"synchronize_session": "fetch" if needs_sync else False}
     if is_keyed:
@@ -124,7 +125,9 @@ def delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) 
         session.delete(entity)
     try:
         session.flush()
-    finally:  # An object of `uow.session` outlives the call, and a rollback makes it persistent again.
+    finally:
+        # The caller may still hold a deleted object, and a rollback makes it persistent again. It must not go on
+        # showing the empty relationships from above.
         for attributes, name, value in emptied:
             if attributes.pop(name, _UNLOADED) is not _UNLOADED and value is not _UNLOADED:
                 attributes[name] = value

@@ -73,12 +73,15 @@ def _reload_level(session: Session, outdated: OutdatedObjects, affected: list[Lo
         if is_left_to_session or (load_filter is WHOLE and not is_loaded):
             del filters[state, link]
         elif link.lazy not in ("noload", None) or load_filter.members is None:
-            filters[state, link] = WHOLE  # The filter of a read must not limit the deletion.
+            # The read may have loaded only some children, as with `Host.disks.and_(...)`. The deletion has to reach the
+            # others too.
+            filters[state, link] = WHOLE
     former = {(state, link): list_related(state.dict, link) for state, link in filters}
     outdated.reload_relationships(filters)
     if events_of(session).do_orm_execute:
         _add_hidden_members(outdated, former)
-    # A reload keeps the columns of the members that the session knows, whose foreign keys may name another parent.
+    # If another transaction has moved a disk to this host, the reload finds it, but the session's object for that disk
+    # keeps its former `host_id`. Refresh such members, or `_apply_moves` would take them for leaving.
     doubtful = [
         pair
         for pair in list_loaded({state for state, _ in filters})
@@ -103,7 +106,9 @@ def _update_changed_collections(session: Session, outdated: OutdatedObjects, sta
     stored = outdated.read_stored_members(dict.fromkeys(changes, WHOLE))
     found = {instance_state(entity) for entities in stored.values() for entity in entities}
     outdated.refresh_columns(found & outdated.columns)
-    if events_of(session).do_orm_execute:  # A filter may hide former members, such as soft-deleted ones.
+    if events_of(session).do_orm_execute:
+        # A listener's filter, such as one for soft deletion, may have hidden members from the query above. Keep those
+        # that the collection already had, so that the deletion still reaches them.
         for pair, entities in stored.items():
             entities.extend(member.obj() for member in changes[pair].unchanged)
     for (state, link), members in _apply_moves(session, stored).items():
@@ -123,7 +128,9 @@ def _apply_moves(session: Session, stored: Mapping[Loaded, list[Any]]) -> dict[L
         for parent, child in _find_arrivals(session, link, parents):
             if not child.pending or not link.cascade.delete:
                 members[parent, link].append(child)
-            elif not _is_leaving(child, parent, link):  # The cascade would skip a child that has no row yet.
+            elif not _is_leaving(child, parent, link):
+                # The caller has added a new child with the key of a parent that is being deleted. The cascade would
+                # skip it, because it has no row yet, so keep the flush from inserting it.
                 session.expunge(child.obj())
         for parent in parents:
             members[parent, link] = [child for child in members[parent, link] if not _is_leaving(child, parent, link)]
@@ -136,7 +143,9 @@ def _find_arrivals(
     """Yield each of these parents with the children that have been assigned its key."""
     links = find_links(link)
     columns: set[object] = {part for part in visitors.iterate(link.primaryjoin) if isinstance(part, ColumnClause)}
-    if not links or len(columns) != 2 * len(links):  # A further condition of the join could exclude the child.
+    # If the join has a further condition, such as `Disk.is_active`, the foreign key alone does not tell whether a child
+    # belongs to the relationship.
+    if not links or len(columns) != 2 * len(links):
         return
     _, own_name, name = links[0]
     groups = defaultdict[str, list[_State]](list)
@@ -166,7 +175,8 @@ def _is_leaving(child: _State, parent: _State, link: RelationshipProperty[Any]) 
 
 
 def _is_left_to_session(state: _State, link: RelationshipProperty[Any]) -> bool:
-    # With `passive_deletes`, the foreign key's action follows the current rows.
+    # With `passive_deletes`, the server's ON DELETE action handles the children that are not loaded. It sees the
+    # current rows, so the relationship only has to be unloaded.
     return bool(link.passive_deletes) or not _can_load_together(state, link)
 
 

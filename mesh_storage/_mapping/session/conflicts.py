@@ -91,7 +91,8 @@ def check_flush(session: Session, outdated: OutdatedObjects, changed: list[Any],
 
 def _check_columns(session: Session, rows: Rows, parent_keys: _ReadValues, read_values: _ReadValues) -> None:
     for state, values in parent_keys.items():
-        # A foreign key that has become NULL does not belong to another parent.
+        # An object must not be deleted if another transaction has moved it to another parent. If its foreign key has
+        # only become NULL, no other parent loses it, so that column is not compared.
         row = rows.get(state) or {}
         check_row(session, state, {name: values[name] for name in values if row.get(name) is not None}, row)
     for state, values in read_values.items():
@@ -154,14 +155,16 @@ def list_read_values(state: _State, outdated: OutdatedObjects) -> dict[str, Any]
     # because the application's own SQL may forget to increase it.
     if columns.version in columns.ours:
         return {}
-    # An equal value counts too, because `max(account.limit, 50)` and `account.balance + 0` depend on the read.
+    # A column counts even if it was assigned the value that it had. `account.limit = max(account.limit, 50)` may change
+    # nothing, but its result still depends on the read.
     names = columns.writable & originals_of(state).keys()
     # After `disk.host = other`, the flush has yet to assign the foreign key, but that column counts as changed too.
     for change in RelationshipChange.find_all(state):
         if change.relationship.direction is MANYTOONE and (change.added or change.deleted or not change.current):
             names.update(link.own_name for link in find_links(change.relationship))
     names -= state.expired_attributes | outdated.unverified.get(state, frozenset())
-    # A SQL expression, such as `Account.balance + 1`, starts from the row.
+    # After `account.balance = Account.balance + 1`, the server computes the value from the current row, so it does not
+    # matter what the object was read with.
     names -= {name for name, value in state.dict.items() if is_sql(value.__class__)}
     values = {name: _find_read_value(state, name, outdated) for name in names}
     return {name: value for name, value in values.items() if value is not NO_VALUE}

@@ -34,7 +34,8 @@ class DocumentScan:
         for number, members in enumerate(batched(states, _GROUP_SIZE, strict=False)):
             recorded: list[Any] = [state.info.get(STORED_DOCUMENTS) for state in members]
             group = self._groups.get(number)
-            # Each read or write gives an object a new mapping of its documents.
+            # Each read or write gives an object a new mapping of its documents. If a mapping is another one than in the
+            # last scan, the group's values and fingerprints are out of date, or belong to other objects.
             if group is None or not group.has_records(recorded):
                 group = self._groups[number] = _Group(recorded)
             if not group.is_unchanged():
@@ -66,7 +67,8 @@ class _Group:
 
     def is_unchanged(self) -> bool:
         values = [unwrap_value(value) for value in self._values] if self._has_mutable else self._values
-        if not self._is_scanned:  # Most blocks scan only once, at their commit.
+        # Most blocks scan only once, at their commit, so the first scan keeps no serialized copy for a later one.
+        if not self._is_scanned:
             self._is_scanned = True
             return self._matches_fingerprints(values)
         try:
@@ -84,7 +86,9 @@ class _Group:
         return True
 
     def _matches_fingerprints(self, values: list[Any]) -> bool:
-        if not is_small_builtin(values):  # A value that repeats one list could take terabytes to serialize.
+        # After many steps such as `value = [value, value]`, a value takes little memory, but could take terabytes to
+        # serialize. Leave a large one to the comparison of single values, which checks its size first.
+        if not is_small_builtin(values):
             return False
         try:
             return marshal.dumps(values, 2)[_LIST_HEADER_BYTES:] == b"".join(self._fingerprints)

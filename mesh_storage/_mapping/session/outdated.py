@@ -112,7 +112,8 @@ class OutdatedObjects:
         # Another transaction may now move the child.
         for state in list_with_parents(states):
             parents_of(state).clear()
-        # A custom type may hold a value that can be changed in place. The comparison then needs its form as of now.
+        # A custom type may return an object that the caller changes in place before assigning it again. The history
+        # then shows the changed object as the former value, so record a fingerprint for the flush's comparison now.
         with_custom_types = (mapper for mapper in mappers if _prepare_checks(mapper))
         for mapper, group in group_by_mapper(states, with_custom_types):
             for state, name in product(group, _prepare_checks(mapper)):
@@ -361,7 +362,8 @@ def _before_flag(name: str, state: _State, *_: object) -> None:
 
 
 def _before_removal(link: RelationshipProperty[Any], state: _State, member: Any, initiator: Any, **_: object) -> None:
-    # After `disk.host = other`, a backref removes the disk. That says nothing about the former host's other disks.
+    # The flush treats a collection as replaced if the caller has removed all of its members. After `disk.host = other`,
+    # only a backref removes the disk, which says nothing about the former host's other disks.
     if (outdated := _find_outdated(state)) is not None and initiator.key == link.key:
         outdated.remember_removed((state, link), [member])
 
@@ -370,6 +372,7 @@ def _before_replacement(link: RelationshipProperty[Any], state: _State, members:
     if (outdated := _find_outdated(state)) is None:
         return
     current = list_related(state.dict, link)
-    # `host.disks += [disk]` appends, and then assigns the collection to itself.
+    # `host.disks += [disk]` appends, and then assigns the collection to itself. That must not count as a replacement of
+    # all members.
     if link.key not in originals_of(state) or [id(member) for member in members] != [id(member) for member in current]:
         outdated.remember_removed((state, link), current)

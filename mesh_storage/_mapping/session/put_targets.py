@@ -23,7 +23,8 @@ from mesh_storage.models.inspection import LABELS
 type Found = tuple[Any, dict[str, Any]]
 """An object, and the values of its stored row."""
 _LOCK_SPACE = 0x6D657368
-# A policy for all commands admits the same rows to a lock as to a query.
+# Row-level security lets a role read a row that it cannot lock only if SELECT or UPDATE has a policy of its own. A
+# policy for all commands admits the same rows to both.
 _HAS_SEPARATE_POLICY = sa.text(
     """
     SELECT bool_or(row_security_active(polrelid)) FROM pg_policy
@@ -66,12 +67,15 @@ def match_rows(session: Session, entities: list[Any], by: Names, *, nulls_count:
     found = _find_rows(session, [keyed[key] for key in sorted(keyed)], by, lock=False)
     found = _prefer_own_rows(session, found, by)
     matched = [repr(get_row_key(entity, row)) for entity, row in found if row]
-    if len(set(matched)) < len(matched):  # The server considers two of the keys equal.
+    # Two keys that differ in Python may have matched the same row, for example under a case-insensitive collation.
+    if len(set(matched)) < len(matched):
         raise preparer_of(model_of(entities[0].__class__)).duplicate_key(by)
     for entity, row in found:
         _check_version(entity, row)
     new += [entity for entity, row in found if not row]
-    if model_of(entities[0].__class__).refers_to_itself:  # The caller lists each parent before its children.
+    if model_of(entities[0].__class__).refers_to_itself:
+        # In a tree, a child's foreign key needs its parent's row, which the caller has listed first. Go back from the
+        # order of the keys to the caller's order.
         positions = {id(entity): position for position, entity in enumerate(entities)}
         new.sort(key=lambda entity: positions[id(entity)])
     return new, [pair for pair in found if pair[1]]
@@ -135,7 +139,8 @@ def _lock_deferred_keys(session: Session, entity: Any, by: Names, keys: Collecti
     model = model_of(entity.__class__)
     if keys and preparer_of(model).columns.deferred.intersection(by):
         hashes = sorted({crc32(key.encode()) % _MAX_LOCKS for key in keys})
-        # Tenants with their own schemas have tables of the same name.
+        # Tenants with their own schemas have tables of the same name. The lock includes the table's OID instead of its
+        # name, so that they do not wait for each other.
         name = session.get_bind().dialect.identifier_preparer.format_table(model.table)
         space = sa.sql.expression.cast(sa.func.to_regclass(name), sa.Integer).bitwise_xor(_LOCK_SPACE)
         lock = sa.func.pg_advisory_xact_lock(space, sa.func.unnest(sa.literal(hashes, sa.ARRAY(sa.Integer))))
@@ -145,14 +150,16 @@ def _lock_deferred_keys(session: Session, entity: Any, by: Names, keys: Collecti
 def _check_version(entity: Any, row: dict[str, Any]) -> None:
     """Raise if `put` would change a row whose version differs from the one that the object expects."""
     preparer = preparer_of(model_of(entity.__class__))
-    # If the application assigns the versions, a constructed object has the new one.
+    # If the application assigns the versions itself, the version of a constructed object is the one to store, and not
+    # one that the row must already have.
     is_known = instance_state(entity).has_identity or preparer.columns.version in preparer.columns.fixed
     if not (row and is_known):
         return
     expected = preparer.find_expected_version(entity)
     if expected is None:
         return
-    # The version of an object says nothing about another row, such as that of a copy in another database.
+    # The key `by` may have matched another row than the one that the object was read from, as when the caller copies it
+    # to another database. The object's version says nothing about that row.
     state = instance_state(entity)
     if state.key not in (None, get_row_key(entity, row)):
         return
@@ -285,7 +292,7 @@ def lock_stored(
 def _locked(model: ModelInfo[Any], query: Any, *, lock: bool) -> Any:
     if not (lock and model.can_lock):
         return query
-    # A fixed order avoids deadlocks.
+    # Two calls that locked the same rows in different orders could deadlock, so all of them lock in key order.
     return query.order_by(*model.key_attributes).with_for_update(of=model.mapper.primary_key[0], key_share=True)
 
 

@@ -68,7 +68,9 @@ class SessionQueries:
         filters = find_filters(list_loaded(state for state in states if has_filters(state)))
         for pair, load_filter in filters.items():
             record_expiry(pair, load_filter)
-            self._outdated.relationships.add(pair[0])  # A deletion has to load the other children too.
+            # The next lazy load repeats the filter, and finds only some of the children. Mark the relationship as
+            # outdated, so that a deletion of the parent loads the others too.
+            self._outdated.relationships.add(pair[0])
         return filters
 
     def is_needed(self, statement: Any, execution_options: object) -> bool:
@@ -153,9 +155,9 @@ class SessionQueries:
         if outdated.columns or outdated.relationships:
             parents = {state for state, _ in loaded}
             outdated.mark_read_in_savepoint(loaded)
-            outdated.mark_outdated(
-                parents & outdated.columns
-            )  # A parent may have been loaded by an outdated foreign key.
+            # The query may have loaded `disk.host` by a `host_id` that the refresh below replaces. Mark the
+            # relationships of such objects as outdated, so that the refresh then loads the current parent.
+            outdated.mark_outdated(parents & outdated.columns)
             returned = {instance_state(value) for value in values if STATE in getattr(value, "__dict__", ())}
             outdated.refresh(returned | parents, current=loaded)
             # These objects were found on the way, for example by a joined load.
@@ -206,7 +208,8 @@ class _SeenObjects:
             return
         if state in self._outdated.relationships:
             self._unloaded.unload(pair for pair in list_loaded([state]) if self._filters.may_load(pair[1]))
-        # A query keeps the loaded value of a `with_expression` attribute, so take that away too.
+        # A query does not replace the value of a `with_expression` attribute that an object already has. An outdated
+        # object would go on showing the result from before the commit, so take that value away too.
         if self._has_expressions and state in self._outdated.columns:
             names = {column.key for column in state.mapper.column_attrs if is_query_expression(column)}
             self._expressions += [(state.dict, name, state.dict.pop(name)) for name in names & state.dict.keys()]

@@ -117,10 +117,14 @@ def _load_through_session(session: Session, entities: list[Any], names: tuple[st
 def track_refreshed(state: InstanceState[Any], query: object, names: Collection[str] | None) -> None:
     """Tell `uow.session` that a refresh has replaced JSON values, whose in-place changes it looks for."""
     if (rows := getattr(state.session, "session_rows", None)) is not None:
-        if query is None and names is not None:  # A bulk UPDATE has given the caller's value to every object.
+        if query is None and names is not None:
+            # After a bulk UPDATE, SQLAlchemy gives the caller's one dict to every matching object. Each needs its own
+            # copy, or an in-place change of one object would be stored for all of them.
             copy_shared_documents(state, {id(state.dict.get(name)) for name in names})
         rows.mark_stored(state.obj(), names)
-    elif documents := mutation_tracking.get_documents(state):  # The object has moved on to the application's Session.
+    elif documents := mutation_tracking.get_documents(state):
+        # The object has left the unit of work, and the application's own Session has refreshed it. With its old
+        # fingerprints, a later `update` would take the refreshed values for changes in place.
         mutation_tracking.record_documents(state, documents.keys() & (documents if names is None else names))
 
 

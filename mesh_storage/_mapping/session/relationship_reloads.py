@@ -95,7 +95,9 @@ def _load(session: Session, link: RelationshipProperty[Any], parents: list[_Stat
     with session.no_autoflush, watching_lookups(session, collect_new):
         rows = fetch_unique(session.execute(query))
     sort_collections(list_entities(rows), [link])
-    for parent in parents:  # The filters of the first query also apply to the relationships of a new child.
+    # The reload may have found children that the session did not have. They inherit the options of the parent's query,
+    # such as `with_loader_criteria`, so that their own lazy loads are filtered too.
+    for parent in parents:
         for member in list_members([(parent, link)]):
             if member.key in new_keys:
                 inherit_load_options(member, parent, link)
@@ -128,7 +130,8 @@ def _keep_or_retire(entity: Any, link: RelationshipProperty[Any], former: Any) -
         attributes[link.key] = former
         return
     retire(former)
-    # SQLAlchemy makes a child an orphan only if it leaves the parent that last appended it.
+    # A member that another transaction has moved here may still be recorded under its former parent. SQLAlchemy makes a
+    # child an orphan only if it leaves the recorded parent, so it would ignore a removal from this collection.
     for member in members:
         parents = parents_of(instance_state(member))
         if (parent := parents.get(id(link))) and link.key not in originals_of(parent):

@@ -136,7 +136,7 @@ def _check_async_class(given: object) -> None:
         name
         for subclass in set(given.__mro__) - set(AsyncSession.__mro__)
         for name, member in vars(subclass).items()
-        # Python stores the annotations of a class as a function.
+        # If a class has annotations, Python stores them as a function, which would otherwise look like an override.
         if (inspect.isroutine(member) or isinstance(member, property)) and not name.startswith("__annotate")
         if hasattr(AsyncSession, name) and not only_delegates(member)
     }

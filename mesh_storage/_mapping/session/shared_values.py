@@ -70,7 +70,8 @@ class SharedValues:
         for state, name in _list_attributes(states):
             if not is_own(state, name) and self._is_unshared(state, name):
                 borrowers.setdefault(id(state.dict[name]), (state, name))
-        # Claim all values before their parts, because one of them may contain another.
+        # After `a.data = outer` and `b.data = outer["part"]`, one value contains the other. Record the owners of all
+        # whole values first, so that `outer` gets a copy of the part, whichever object comes first.
         values = {(state, name): state.dict[name] for state, name in borrowers.values()}
         self._roots.update((id(value), (value, value, state)) for (state, _), value in values.items())
         for (state, name), value in values.items():
@@ -125,7 +126,9 @@ class SharedValues:
                 self._copy_shared_parts(state, value, value)
                 gained = {id(part): part for part in _list_gained_parts(document)}
                 self.borrowed.setdefault((state, name), {}).update(gained)
-        elif may_borrow and self._is_unshared(state, name):  # A flush listener may have changed the value since.
+        elif may_borrow and self._is_unshared(state, name):
+            # `choose_borrowers` has examined the value before the flush, but a flush listener may have changed it
+            # since, so look for shared parts again.
             self._roots[id(value)] = value, value, state
             self._copy_shared_parts(state, value, _get_former(state, name))
             self.borrowed[state, name] = {id(value): value}
@@ -192,7 +195,8 @@ class SharedValues:
                 self._copy_shared_parts(state, value, value)
             elif any(_list_parts(value)):
                 changed.append((state, document))
-        # The parts that a changed value was read with are its own. Those that it has gained may be another's.
+        # After `event.data["before"] = document.data["part"]`, two values contain one part. It belongs to the value
+        # that was read with it, so each changed value claims its original parts before those that it has gained.
         claims = [(state, value, shallow_copy) for state, (value, _, shallow_copy) in changed]
         claims += [(state, value, value) for state, (value, _, _) in changed]
         for state, value, source in claims:
@@ -296,7 +300,8 @@ def _copy_parts(value: object, ids: Container[int]) -> None:
 
 def _copy_assigned(state: _State, name: str) -> None:
     value = state.dict[name]
-    # SQLAlchemy has made a `Mutable` wrapper for this object alone, but the wrapper shares the nested values.
+    # When a dict is assigned to a `MutableDict` column, SQLAlchemy wraps it in a shallow copy for this object alone.
+    # Only the nested dicts and lists are then still shared with the caller.
     if list(get_owners(value)) == [state]:
         for key, part in _list_parts(value):
             _set_part(value, key, copy_value(part))

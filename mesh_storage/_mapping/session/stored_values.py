@@ -91,9 +91,8 @@ class StoredValues:
             for name in stored.keys() - _list_columns(state.manager.mapper):
                 del stored[name]
             earlier = self._before_write.setdefault(state, stored)
-            if (
-                earlier is not stored
-            ):  # This is a second write, and the values from before the first one take precedence.
+            # If the transaction has written the object before, a rollback returns to the values before that write.
+            if earlier is not stored:
                 self._before_write[state] = stored | earlier
 
     def remember_former_rows(self, rows: Mapping[_State, dict[str, Any]]) -> None:
@@ -161,7 +160,9 @@ class StoredValues:
             return
         if is_committed:
             self._confirmed[state] = state.dict.get(name)
-        elif state not in self._confirmed:  # The read may show this transaction's own write.
+        elif state not in self._confirmed:
+            # The transaction has already written, so this read may show a version that a rollback will undo. Only the
+            # version from the last commit is certain.
             self._confirmed[state] = self._committed.get(state)
 
     def list_detached(self) -> list[Any]:

@@ -213,7 +213,8 @@ class SessionTracker:
             self._reporting.intersection_update(self._kept.keys())
         self._commits_until_sweep = _COMMITS_PER_SWEEP
         if len(self._kept) < len(states):
-            self._scans.clear()  # They refer to the values of the released objects.
+            # The scans hold the values that they have compared, and would keep those of the released objects in memory.
+            self._scans.clear()
         if self._tracks_until_sweep < 0 or len(self._kept) < len(states):
             self.sharing.keep_only(self._kept.keys())
             self._tracks_until_sweep = max(_MIN_SWEEP_THRESHOLD - len(self._kept), len(self._kept))
@@ -242,7 +243,8 @@ class SessionTracker:
     def _scan_objects(self, states: Collection[_State], scan: DocumentScan) -> list[tuple[object, str]]:
         candidates = scan.list_suspects(states) if len(states) >= _MIN_SCANNED else states
         suspects = set(candidates)
-        # The scan sees only the values that were read, and an edited object may have been assigned another.
+        # The scan compares only the values that were read. After `node.data = {"on": 1}` replaces `{"on": True}`,
+        # SQLAlchemy sees no change either, so an object with an assigned document is always compared.
         for state in get_modified(self._session):
             if not originals_of(state).keys().isdisjoint(get_documents(state)):
                 suspects.add(state)
@@ -264,7 +266,9 @@ class SessionTracker:
                     continue
                 kind = state.manager.mapper.columns[name].type
                 if differs(value, stored, kind) or _has_other_types(values[name], value):
-                    self.sharing.replaced.pop((state, name), None)  # The caller has moved on to the copy.
+                    # If a flush has replaced the caller's value with a copy, this change was made to the copy. A later
+                    # `flag_modified` must then not bring the replaced value back.
+                    self.sharing.replaced.pop((state, name), None)
                     yield entity, name
 
     def changed_ahead_of(
@@ -304,7 +308,8 @@ class SessionTracker:
 
     def _may_depend_on_documents(self, statement: Statement, mappers: list[Mapper[Any]], catalog: Catalog) -> bool:
         """Return False if a statement neither filters nor sorts by a column that flushing a document may change."""
-        # A query for another class of the same table builds a second object, which must show the changes too.
+        # A query for a subclass without a discriminator, or for a key in another form, builds a second object for a row
+        # that the session already has. That object must show the changes too, so they have to be flushed.
         builds_others = self._has_inexact_keys or any(mapper is not statement.loaded_mapper for mapper in mappers)
         if builds_others or statement.compared_columns is None:
             return True
