@@ -152,8 +152,8 @@ class CallerObjects:
             return []
         restored = self._scopes.undo()
         if not is_last:
-            # The block continues. The rollback could not undo in-place changes, but the next commit must not refuse
-            # them.
+            # The block continues after `uow.rollback()`, which cannot undo a change such as `node.data["key"] = 1`. The
+            # caller meant to discard that change, so the next commit must not refuse it as unstored.
             if self.entries is not None:
                 self.entries.discard_in_place_changes()
             if self.detached is not None:

@@ -50,7 +50,8 @@ def check_collections(states: Iterable[_State]) -> None:
 
 
 def _lacks_history(state: _State, name: str) -> bool:
-    # A backref also leaves `NO_VALUE` when it changes a collection that is not loaded, but records that change.
+    # In a deep copy, a loaded collection has `NO_VALUE` as its former value. A backref leaves the same marker when it
+    # changes a collection that is not loaded, but it records that change, so only loaded collections count.
     return state.key is not None and name in state.dict and originals_of(state).get(name) is NO_VALUE
 
 

@@ -65,7 +65,8 @@ class DetachedObjects:
         _watchers[state] = ref(self), explanation
         state.info[WAS_WATCHED] = True
         self._rejoin.pop(state, None)
-        # The write has stored the earlier edits. If its savepoint fails, they are unstored again.
+        # If the caller edits a watched object and passes it to `update` again, the commit need not refuse that edit. If
+        # the write is in a savepoint that then fails, however, the edit is unstored again.
         if (entity := self._edited.pop(state, None)) is not None:
             self._scopes.on_savepoint_rollback(partial(self._edited.update, {state: entity}))
         if is_written and state not in self.written:

@@ -69,7 +69,9 @@ def _attach_copied_values(state: _State, copied_state: dict[str, Any]) -> None:
 
 def _before_edit(state: _State, column: str | None = None, value: Any = None) -> Snapshot | None:
     """Report an edit, and return the snapshot that this has taken of the object, if any."""
-    if state.session_id is not None or state.obj() is None:  # SQLAlchemy reports an edit of a freed object.
+    # A Session tracks the edits of its own objects. If the object has been freed, as when the caller has kept only its
+    # collection, SQLAlchemy raises an error for the edit itself.
+    if state.session_id is not None or state.obj() is None:
         return None
     check_not_shared(state)
     snapshot: Snapshot | None = None
@@ -83,7 +85,9 @@ def _before_edit(state: _State, column: str | None = None, value: Any = None) ->
 
 def _before_assignment(name: str, state: _State, value: Any, former: Any, *_: object) -> None:
     if former.__class__ is TrackedLabels and former is not value:
-        former.node = None  # The caller may still change its former labels, for example to find the removed ones.
+        # After `old = node.labels` and `node.labels = new`, the caller may still change `old`, for example to find the
+        # removed labels. That must no longer count as an edit of the node.
+        former.node = None
     if state.session_id is not None:
         return
     # Constructors make most assignments. Their objects are neither stored nor watched, and only a retry restores them.

@@ -201,7 +201,8 @@ def _build_results(entries: list[Any], values: list[Any], former: bytes, transac
     form = fingerprint_unchecked(values, former)
     if not is_one_way(form):
         return [_Result(entries, values, form, transaction)]
-    # A value is too large for a fingerprint. A common one would hide the later changes of the other values.
+    # An edit has made one of the values too large to serialize. All such values have the same fingerprint, so a common
+    # one for the result would hide the later changes of the other entries.
     return [
         _Result([entry], [value], fingerprint_unchecked([value], former), transaction)
         for entry, value in zip(entries, values, strict=True)

@@ -37,7 +37,9 @@ class RetriedValues:
         for (state, name), value in objects.scopes.list_assignments_by_others().items():
             if self._assigned.get((state, name), value) != value:
                 raise _refuse(f"{state.class_.__name__}.{name}", "by another thread or task")
-        # Only a further attempt shows whether the work has changed these values, or its caller.
+        # This attempt has written an outside object whose JSON value was changed in place, and which no earlier attempt
+        # has recorded. Either the caller or the work may have made that change. Only a further attempt can tell,
+        # because the work would then change the value again.
         if any(id(value) not in self._seen for value in objects.scopes.changed_in_place):
             message = "an earlier attempt may have changed a JSON value in place; read the object inside the function"
             raise ConflictError(message, retryable=True)

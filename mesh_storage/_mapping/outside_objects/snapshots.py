@@ -127,7 +127,8 @@ class Scopes:
         snapshot.has_joined = True
         snapshot.is_inserted |= is_inserted
         if snapshot.assigned_by_others and self._is_in_work is not None and not self._is_in_work():
-            # The work has handed its unit of work to the thread or task that edits and writes this object.
+            # Another thread or task has edited this object, and is now writing it through the unit of work. It
+            # therefore runs a part of the work, which a retry repeats, so restoring must not keep its assignments.
             snapshot.assigned_by_others = {}
 
     def restore_all_on_rollback(self, states: Sequence[_State], *, are_inserted: bool) -> list[Snapshot]:
@@ -226,7 +227,8 @@ class Scopes:
         restored = self._restore(joined)
         for entity in restored:
             state = instance_state(entity)
-            # A snapshot flags the values that were changed before it, so these were changed in the undone work.
+            # Taking a snapshot flags the in-place changes so far, so they have a history again by now. A change without
+            # one was made in the work that was just undone, and no later write may store it.
             for name in set(_list_mutated(state)) - originals_of(state).keys():
                 mark_undone(state, name)
         for callback in reversed(scope.callbacks):
@@ -279,7 +281,8 @@ class Scopes:
                 self.kept_assignments[state, name] = value
             _restore_columns(state, snapshot)
         for _, state, snapshot in alive:
-            # A dict or a set reads the columns of its members, so all columns had to come first.
+            # A collection that is a dict or a set reads the columns of its members for their keys or hashes, so the
+            # columns of all objects had to be restored first.
             snapshot.restore_members(state)
         return [entity for entity, _, _ in alive]
 

@@ -88,13 +88,16 @@ def _encode(model: ModelInfo[Any], names: Names, rows: Sequence[Values]) -> dict
         values = [row.get(name) for row in rows]
         if name in preparer.columns.required or not any(value is None for value in values):
             values = codec.send_many(values, owners)
-        else:  # psycopg cannot infer the type of an array of NULLs, and `unnest` pads an empty one.
+        else:
+            # If no row has a value, send an empty array. psycopg cannot infer the type of an array of NULLs, and
+            # `unnest` pads the empty one with NULLs anyway.
             values = Check(codec.send).optional().column(values, owners)
             values = [] if values.count(None) == len(values) else values
         parameters[internal(name)] = values
     for pair in preparer.columns.differing:
         if not set(pair).issubset(names):
             continue
+        # If a row has the same value in two columns that must differ, encode the rows one by one to raise the error.
         firsts, seconds = (parameters[internal(name)] for name in pair)
         if any(first == second for first, second in zip(firsts, seconds, strict=True)):
             for row in rows:
@@ -112,7 +115,9 @@ def _insert(model: ModelInfo[Any], names: Names, *, skips_existing: bool) -> Que
     _, values = _input(model, names)
     for name, column in model.columns.items():
         default = _build_default(model, name)
-        if default is not None and name in values:  # Only some of the rows may have a value.
+        if default is not None and name in values:
+            # A column is sent for all rows as soon as one of them has a value. The others have NULL in that array, and
+            # still need the default.
             values[name] = sa.func.coalesce(values[name], default)
         elif default is not None and column.default is not None:
             values[name] = default

@@ -169,7 +169,9 @@ class FlushPlan:
                 raise _NotPlainError
             changes = self._by_mapper[model.mapper] = _ModelChanges(plain)
             self._has_listeners |= plain.has_delete_listeners() or allowlist_of(model).blocks(WRITES, model.mapper)
-        if "parents" in vars(state) and False in state.parents.values():  # The flush may delete it as an orphan.
+        # After `host.disks.remove(disk)`, the disk's parent is recorded as False. With `delete-orphan`, the flush then
+        # has to delete it, which only SQLAlchemy's unit of work does.
+        if "parents" in vars(state) and False in state.parents.values():
             raise _NotPlainError
         return changes
 
@@ -177,13 +179,16 @@ class FlushPlan:
         changes = self._admit(state)
         plain = changes.plain
         changes.edited.append(state)
-        if self._has_listeners and not plain.is_related:  # `ListenedRows` can write any change of a column.
+        # `ListenedRows` finds the changes itself, after the `before_update` listeners, and hands those that are not
+        # plain to SQLAlchemy. Without relationships, no change of a column can concern another object.
+        if self._has_listeners and not plain.is_related:
             return
         if (changed := plain.list_changed(state)) is None:
             raise _NotPlainError
         if changed:
             changes.updates.append(Change(state.identity or (), state.dict, changed))
-        if len(changed) < len(originals_of(state)):  # Not every edit has changed a column.
+        # The remaining edits are assignments of equal values, which need no write, or changes of relationships.
+        if len(changed) < len(originals_of(state)):
             self._add_relationships(state, plain)
 
     def _add_new(self, state: _State) -> None:
@@ -224,7 +229,9 @@ class FlushPlan:
                 self._link(child, state, link)
         elif change.added:
             self._link(state, change.added[0], link)
-        elif any(state.dict.get(name) is not None for name, _ in _list_copied(link)):  # The flush would clear it.
+        elif any(state.dict.get(name) is not None for name, _ in _list_copied(link)):
+            # In `Disk(host=None, host_id=1)`, the relationship contradicts the foreign key, which SQLAlchemy's flush
+            # would then clear.
             raise _NotPlainError
 
     def _link(self, child: _State, parent: _State, link: RelationshipProperty[Any]) -> None:
@@ -240,9 +247,12 @@ class FlushPlan:
         plain = changes.plain
         model = plain.model
         linked = {(link.child, link.name) for link in changes.links}
-        if len(linked) < len(set(changes.links)):  # Two relationships disagree about a parent.
+        # The same foreign key of a new object would be copied from two different parents.
+        if len(linked) < len(set(changes.links)):
             raise _NotPlainError
-        if changes.deleted and any(name in model.keys for _, name in linked):  # It may replace a deleted object.
+        # A new object takes its primary key from its parent, so it may get that of an object which this flush deletes.
+        # SQLAlchemy turns such a pair into one UPDATE.
+        if changes.deleted and any(name in model.keys for _, name in linked):
             raise _NotPlainError
         try:
             changes.edited.sort(key=_get_key)
@@ -324,7 +334,9 @@ def _find_order(models: Collection[PlainModel]) -> _Order | None:
     while level := sorter.get_ready():
         ordered += sorted(level, key=get_flush_order)
         sorter.done(*level)
-    # Any other relationship postpones its model by a step if an object has loaded it.
+    # SQLAlchemy writes a model one step later if an object has loaded a relationship to a model outside this flush, to
+    # its own model, or through an association table. Listeners would notice that order, so it is certain only without
+    # such relationships, or if each model is the parent of the next.
     are_links_known = all(
         link.secondary is None and link.mapper.base_mapper in by_base.keys() - {base}
         for base, plain in by_base.items()

@@ -66,7 +66,9 @@ class ListenedRows:
             try:
                 writes = self._execute(lambda: [*bind_updates(plain, changes), *bind_inserts(plain, rows)])
             except Exception:
-                for state in new:  # The statements before the failed one have given their objects the defaults.
+                # The statements before the failed one have put their defaults straight into the objects. A `Mutable`
+                # column still has to wrap such a value, or it would not report the caller's next change.
+                for state in new:
                     wrap_values(state)
                 raise
             states = {id(state.dict): state for state in (*new, *edited)}
@@ -89,15 +91,20 @@ class ListenedRows:
         mapper = self._plain.model.mapper
         expired: Sequence[str] = ()
         if isinstance(write, UpdateWrite):
-            # A listener's own SQL may change the row again, after which the returned values would be wrong.
+            # A later listener, such as `after_update` or the `after_insert` of another model, may change the row again
+            # with its own SQL. The computed values that the UPDATE has returned early would then be wrong, so they are
+            # expired, as in SQLAlchemy's flush.
             is_watched = _has_later_listeners(context, mapper)
             expired = [*write.expired, *write.returned_early] if is_watched else write.list_expired(self._catalog)
         defaulted = write.list_defaulted()
         refreshed = [name for name in (*write.list_returned(), *defaulted) if name not in expired]
-        # This event wraps the generated values of `Mutable` types.
+        # SQLAlchemy emits this event for the values that a statement has generated. A `Mutable` type listens for it to
+        # wrap a default, such as `default=dict`.
         emit_refresh = events_of(mapper.class_manager).refresh_flush
         for state in states:
-            for name in defaulted:  # In the history, a default replaces the value that was read, and is no change.
+            # An `onupdate` default has replaced the value that was read. SQLAlchemy's flush does not show that as a
+            # change in the history, which the `after_update` listeners may inspect.
+            for name in defaulted:
                 originals_of(state).pop(name, None)
             if emit_refresh and refreshed:
                 emit_refresh(state, context, refreshed)

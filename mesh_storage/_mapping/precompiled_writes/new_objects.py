@@ -83,7 +83,8 @@ def mark_written(model: ModelInfo[Any], states: Sequence[_State], rows: list[Val
     keys = zip(*(values_of(name, rows) for name in model.keys), strict=True)
     names = model.columns.keys()
     for state, row, key in zip(states, rows, keys, strict=True):
-        if len(row) <= len(names):  # The dict also has the instance state.
+        # A complete `__dict__` has all columns and the instance state, so a shorter one lacks a column.
+        if len(row) <= len(names):
             row.update(dict.fromkeys(names - row.keys()))
         mark_stored(state, (identity_class, key, None))
     _copy_mutable_values(model, states)

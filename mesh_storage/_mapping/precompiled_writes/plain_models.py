@@ -89,7 +89,9 @@ class PlainModel:
             return None
         changed: list[str] = []
         for name, original in originals_of(state).items():
-            if name in self.links and state.session_id is not None:  # The plan of the flush follows these.
+            # In a Session, `FlushPlan` examines the changed relationships itself. A detached object has no such plan,
+            # so its changed relationship is declined below.
+            if name in self.links and state.session_id is not None:
                 continue
             # Leave it to a flush if the attribute is not a plain column, was removed with `del`, or is set to SQL.
             if name not in self.updatable or name not in values or is_sql(values[name].__class__):

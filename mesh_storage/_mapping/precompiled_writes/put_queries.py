@@ -52,7 +52,8 @@ class Put:
 
     def _list_replaced(self, state: InstanceState[Any], given: Values) -> Values:
         replaced = {name: value for name, value in given.items() if name in self._replaceable and value is not None}
-        # The dict also has the instance state. A None, a key or a default that a listener has set needs the full rules.
+        # Usually, all attributes but the instance state have passed the test above. The full rules are needed if one is
+        # None or a key, or if `info` may record a default that only a listener has set.
         is_simple = len(replaced) == len(given) - 1 and "info" not in vars(state)
         return replaced if is_simple else self._preparer.replaced_values(state.obj())
 
@@ -99,17 +100,20 @@ def can_match(plain: PlainModel, by: Names, rows: list[Values]) -> bool:
     """Return whether each object has a whole key `by`, and whether all or none of them have a primary key."""
     model = plain.model
     columns = plain.columns
-    # A deferred key needs the advisory locks of the flush path.
+    # A column that a trigger sets has to be read after the UPDATE, which the flush path does. That path also takes
+    # advisory locks for a deferred key, because only the commit would report that two calls have inserted it.
     if plain.has_fetched_columns or columns.deferred.intersection(by):
         return False
-    # An array of an enum takes its type from a reference to the table.
+    # An array of enum values takes its type from a subquery on the table (see `ColumnCodec.array`). The flush path
+    # sends one condition for each such key instead.
     if any(_is_enum(model, name) for name in (*by, *model.keys)):
         return False
     if any(row.get(name) is None for name in by for row in rows):
         return False
     if len({row.get(name) is None for name in set(model.keys).difference(by) for row in rows}) > 1:
         return False
-    # Unlike `add`, `put` stores None as NULL in such a column.
+    # If the caller passes None for a column with a default, `add` applies the default, whereas `put` stores NULL. The
+    # precompiled INSERT can only do the former.
     return not any(name in row and row[name] is None for name in columns.filled_in for row in rows)
 
 
@@ -183,7 +187,8 @@ def _compile_search(model: ModelInfo[Any], names: Names, *, is_single: bool, loc
         rows = model.selected.add_columns(given.c[NUMBER]).join(given, sa.true())
     for name, codec, value in zip(names, codecs, wanted, strict=True):
         rows = rows.where(model.columns[name] == codec.received(value))
-    if locks:  # A fixed order avoids deadlocks.
+    # Two calls that locked the same rows in different orders could deadlock, so all of them lock in key order.
+    if locks:
         rows = rows.order_by(*model.ties).with_for_update(of=model.table, key_share=True)
     statement = model.query(rows, writes=locks).statement
     if is_single:

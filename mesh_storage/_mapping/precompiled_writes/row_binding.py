@@ -118,6 +118,8 @@ class InsertWrite(Write):
             return [self]
         parts = split_rows(zip(*self.parameter_sets, strict=True))
         if len(parts) > 1 and self._refers_ahead():
+            # If a row refers to a later one of the same table, the foreign key holds only if one statement inserts
+            # both.
             parts = [slice(None)]
         return [self._join(part) for part in parts]
 
@@ -146,7 +148,8 @@ class InsertWrite(Write):
     def _list_results(self) -> list[Row]:
         if not self._is_joined:
             return super()._list_results()
-        # RETURNING does not promise the order of the rows.
+        # One INSERT has written several rows, and RETURNING does not promise their order. Pair the results with the
+        # rows by their keys, or an object could get the generated values of another.
         model = self._insert.model
         (results,) = self.results
         positions = [list(self._insert.returned).index(name) for name in model.keys]

@@ -55,7 +55,8 @@ class Parameter:
         """Return the values to pass to psycopg."""
         if self._process is None:
             return values
-        # psycopg encodes one value at a time, which is slower. However, it needs no memory for the others' strings.
+        # Small JSON values are encoded together, which is faster. Large ones are left to psycopg, which encodes one at
+        # a time, and so never holds the strings of all of them.
         if is_plain_json(self.column, values) and (written := jsonb.write_small(values)):
             return written.texts
         return [self._process(value) for value in values]
@@ -216,7 +217,8 @@ class Insert(RowStatement):
         """Compile the INSERT of one row in three parts, so that `repeat_row` can repeat the middle one."""
         quoting = dialect().identifier_preparer
         model = self.model
-        if not values:  # VALUES needs at least one column.
+        if not values:
+            # If the server fills in every column, there is nothing to list, but VALUES needs at least one column.
             values = {model.mapper.primary_key[0]: sa.literal_column("DEFAULT")}
         names = ", ".join(quoting.format_column(column) for column in values)
         returned = ", ".join(quoting.format_column(model.columns[name]) for name in self.returned)
@@ -287,7 +289,8 @@ class Update(RowStatement):
         update = sa.update(self.model.table).where(*conditions).values(values)
         if self.returned:
             update = update.returning(*(self.model.columns[name] for name in self.returned))
-        # The check of a foreign key is planned separately, and needs the planner settings whenever that happens.
+        # If the UPDATE sets a foreign key, the server also runs a query that checks it. That query is planned
+        # separately, and needs the planner settings whenever that happens.
         has_checks = any(column.foreign_keys for column in values)
         self.statement = self._create_statement(
             self._render(update), update, Plan.FORCED if has_checks else Plan.ONE_ROW

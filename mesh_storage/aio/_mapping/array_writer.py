@@ -53,7 +53,8 @@ class AsyncArrayWriter[M]:
             message = f"a trigger skipped the insert of a {self._model.name}, so the call cannot return its row"
             committed: Committed = "unknown" if self._transaction.is_idle() else "no"
             raise self._transaction.fail(MeshStorageError(message, committed=committed))
-        # Only a trigger could have changed an id.
+        # RETURNING does not promise the order of the rows, so pair them with the objects by id. If a trigger has
+        # changed an id, only the position is left.
         self._fill(entities, [by_id.get(vars(entity)["id"]) or rows[n] for n, entity in enumerate(entities)])
         if self._has_session():
             states = [instance_state(entity) for entity in entities]
@@ -84,7 +85,8 @@ class AsyncArrayWriter[M]:
                 changed[frozenset(values)].append(values | keys[number] | {"id": row[0]})
             else:
                 preparer.check_for_session(entity, values)
-        # Concurrent calls lock their rows in the same order, so that they do not deadlock.
+        # An INSERT waits for another transaction that has inserted the same key. Two calls could deadlock if they
+        # inserted or updated their rows in different orders, so both steps sort them.
         new.sort(key=lambda number: repr(list(keys[number].values())))
         for number in new:
             vars(entities[number]).update(keys[number])
@@ -142,7 +144,8 @@ class AsyncArrayWriter[M]:
                 objects.scopes.restore_on_rollback(instance_state(copied), is_inserted=True)
         with session.outdated.keeping_versions(stale):
             joined = session.session_rows.join_loaded(self._model, copies, is_refresh=True)
-        # Otherwise, a rollback would revive an inserted object that the block has deleted again.
+        # The copies have joined the session like objects that it has read. If the block deleted an inserted one and
+        # rolled back, SQLAlchemy would make it persistent again, although it has no row.
         mark_inserted(session, [instance_state(copied) for number, copied in enumerate(copies) if number not in found])
         return joined
 
@@ -169,7 +172,8 @@ class AsyncArrayWriter[M]:
         return found
 
     def _fill(self, entities: list[M], rows: list[Row], found: Container[int] = ()) -> None:
-        if self._transaction.checkout.needs_begin:  # Otherwise, the write has committed.
+        # A write without BEGIN has already committed, so no rollback can follow that would need snapshots.
+        if self._transaction.checkout.needs_begin:
             for number, entity in enumerate(entities):
                 state = instance_state(entity)
                 self._transaction.objects.scopes.restore_on_rollback(state, is_inserted=number not in found)

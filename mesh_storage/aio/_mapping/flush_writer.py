@@ -99,7 +99,8 @@ class AsyncFlushWriter[M]:
 
     async def put(self, entities: list[M], by: Names, *, nulls_count: bool) -> list[M]:
         """Insert or update objects by a unique key, and return the session's objects for their rows."""
-        # After a rollback, a stored object would join the session and expire, and so lose the values to write.
+        # If its INSERT loses a race, a direct call may roll back and start again. That works only for constructed
+        # objects, because a stored one would rejoin the session and be expired, and so lose the values to write.
         states = [instance_state(entity) for entity in entities]
         self._can_restart = self._can_restart and are_constructed(self._model, states, [state.dict for state in states])
         try:
@@ -146,7 +147,8 @@ class AsyncFlushWriter[M]:
             if not state.persistent and self._session.flusher.has_pending_changes():
                 attaching.settle_backrefs(state)
                 await self._write(lambda session: session.flusher.flush_with(()))
-            # Unlike a failed flush, this check names the cause and does not abort the transaction.
+            # Lock and check the row before the flush. If it is gone or has another version, the error can then say
+            # which, and the caller may continue, whereas a failed flush would abort the transaction.
             with self._session.no_autoflush:
                 if is_precompiled and model is self._model:
                     rows = model.read(await self._transaction.fetch_all(*model.find_for_write.bound(parameters)))
@@ -184,7 +186,9 @@ class AsyncFlushWriter[M]:
             differing = find_differences(model, {name: state.dict[name] for name in names}, row)
         for name in differing.keys() & originals_of(state).keys() & columns.writable:
             if state not in session.outdated.columns and not state.attrs[name].history.has_changes():
-                flag_modified(entity, name)  # The caller has assigned the value that it had read.
+                # The caller has assigned the value that it had read, but another client has changed the row since.
+                # SQLAlchemy sees no change, and would leave the other client's value in place.
+                flag_modified(entity, name)
         # Another client has changed a column that this write leaves alone, so the result has to show the row's value.
         is_outdated = not differing.keys() <= originals_of(state).keys()
         stored: M = session.write([entity], list_assignments([(entity, row)]))[0]
@@ -255,7 +259,9 @@ class AsyncFlushWriter[M]:
         for attempts_left in reversed(range(_PUT_ATTEMPTS)):
             deleted: list[M] = []
             new, existing = await self._write(partial(self._match, entities=pending, by=by, nulls_count=nulls_count))
-            # Inserting first avoids deadlocks, but a child that moves between the objects needs a single flush.
+            # The new objects are normally inserted before any row is locked, which avoids deadlocks. With
+            # relationships, however, a child may move between a new object and an existing one, and a single flush has
+            # to see both sides of that move.
             is_linked = bool(new and existing) and not all(
                 self._model.has_only_columns(vars(entity)) for entity in pending
             )

@@ -79,7 +79,8 @@ class AsyncPager[M]:
             return (), None
         batch = listing.restrict(list(ranks))
         rows, entities = await reader.select_batch(batch, self._load, None, _ALL_ROWS, _ALL_ROWS)
-        # A key that was rewritten in an equal form, such as 1.50 for 1.5, has no rank.
+        # The keys are compared as text. If one has been rewritten in an equal form since the stream began, such as 1.50
+        # for 1.5, its row still matches but has no rank, so it comes last in this batch.
         order = [ranks.get(batch.place(row)[: len(listing.model.keys)], size) for row in rows]
         ranked = sorted(zip(order, entities, strict=True), key=itemgetter(0))
         end = start + size

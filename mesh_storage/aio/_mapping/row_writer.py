@@ -82,7 +82,9 @@ class AsyncRowWriter[M]:
         self._transaction.objects.restore_all_on_rollback(states, are_inserted=True)
         try:
             await self._execute(writes, rows)
-        except Exception:  # As in a flush, a retry keeps the default keys of the statements that succeeded.
+        except Exception:
+            # A large call sends several statements. As in a flush, the objects of those that succeeded get their
+            # default keys, such as a `uuid4`, which they keep for a retry.
             self._fill(list(takewhile(lambda write: write.row_count == len(write.rows), writes)))
             raise
         self._fill(writes)
@@ -103,7 +105,9 @@ class AsyncRowWriter[M]:
         order = put_queries.describe_keys(model, by, keys)
         if len(set(order)) < len(order):  # Two objects have the same key, which the flush path reports.
             return None
-        if by == model.keys and self._holds_any_key(given):  # The flush path would repeat the search.
+        # If the session already has an object for one of the rows, only the flush path can keep it current. Leave the
+        # call to that path now, because it would repeat the search below.
+        if by == model.keys and self._holds_any_key(given):
             return None
         is_first_statement = not self._has_session() and self._transaction.is_idle()
         stored = await self._search(by, keys, given, locks=False)
@@ -124,7 +128,9 @@ class AsyncRowWriter[M]:
         except _NeedsFlushError:
             return None
         except MeshStorageError as error:
-            if has_inserted:  # Only a failed INSERT lets the caller continue.
+            # The caller may continue after a failed INSERT. If the call has failed later, while it locked or updated
+            # the stored rows, the whole transaction fails.
+            if has_inserted:
                 self._transaction.fail(error)
             raise
         return self._finish_put(put, entities, states)
@@ -261,14 +267,18 @@ class AsyncRowWriter[M]:
         try:
             await self._send(batches, rows)
         except Exception:
-            if isinstance(batches[0], Write) or batches[0].is_complete:  # Otherwise, only a query has failed.
+            # A deletion may send its locking query first. If that query has failed, no write was attempted, and the
+            # session need not look as if a flush had failed.
+            if isinstance(batches[0], Write) or batches[0].is_complete:
                 await self._roll_back_session()
             raise
 
     async def _execute(self, writes: Sequence[Write], rows: Sequence[Values]) -> None:
         try:
             await self._send_writes(writes, rows)
-        except Exception:  # A flush would have stopped at an earlier statement that has missed a row.
+        except Exception:
+            # All statements were sent together, whereas a flush checks each one before it sends the next. If an earlier
+            # one has missed a row, its error therefore takes precedence.
             await self._check([write for write in writes if write.is_complete])
             raise
         await self._check(writes)
@@ -296,7 +306,9 @@ class AsyncRowWriter[M]:
         try:
             for write in writes:
                 write.fill()
-        except Exception as error:  # A column type has rejected a returned value. The row must not be committed.
+        except Exception as error:
+            # A column type has raised while it converted a returned value. The row is written by now, and must not be
+            # committed if the caller catches the error.
             self._transaction.fail(translate(error))
             raise
 

@@ -54,7 +54,8 @@ async def _call_translated[T](transaction: AsyncTransaction, footprint: Statemen
         transaction.require_transaction()
     if transaction.pool.tenancy is not None:
         await require_tenant(transaction, footprint)
-    # The first statement of a write may be precompiled, and then takes BEGIN along. The session shares when it has to.
+    # The first statement of a write may be precompiled, and then sends BEGIN in its own round trip. A write therefore
+    # only prepares those commands, and the Session gets the connection when it first asks for it.
     await transaction.perform(transaction.begin_commands if footprint.writes else transaction.share)
     writes_before = transaction.connection.session_writes
     try:
@@ -102,7 +103,7 @@ def naming_field(
     """Let the error name the attribute if the server or a column's type rejects one of these values."""
     if model.is_binary:  # Python has already validated every column of the library's own models.
         return _NO_OP
-    # A failed flush expires the objects, so their values are copied.
+    # The values are examined only after an error. By then, a failed flush has expired the objects, so copy them now.
     return _naming_field(transaction, model, [dict(row) for row in rows])
 
 
@@ -199,7 +200,9 @@ class AsyncSessionCalls[M]:
 
         def delete_row(session: AsyncJoinedSession, expected: object) -> bool:
             known = session.session_rows.get_held(self._model, key)
-            if has_cascade and known is not None:  # The read below would drop the children that a filter now hides.
+            # The session's object may have loaded children that a filter now hides, such as soft-deleted ones. The read
+            # below would drop them from its collections, whereas this reload keeps them for the cascade.
+            if has_cascade and known is not None:
                 reload_cascades(session, session.outdated, {instance_state(known)}, only_outdated=True)
             entity = self._lock(session, key, known)
             if entity is None:
@@ -210,7 +213,9 @@ class AsyncSessionCalls[M]:
                 reload_cascades(session, session.outdated, {instance_state(entity)}, only_outdated=False)
                 children = list_cascade({instance_state(entity)}) - {instance_state(entity)}
                 versioned = {child for child in children if name_version(child)}
-                session.outdated.refresh_columns(versioned)  # Only the given version counts.
+                # The flush compares the version of each child that it deletes. The caller has only asked to compare
+                # that of the parent, so another transaction's change of a child must not cause a conflict.
+                session.outdated.refresh_columns(versioned)
             session.outdated.mark_relationships_current([instance_state(entity)])
             with session.json_tracker.flushing_only(()):
                 bulk.delete_objects(session, [entity], cascade=cascade)
@@ -265,7 +270,8 @@ class AsyncSessionCalls[M]:
     ) -> T:
         session = session_of(self._transaction)
         if session.flusher.has_pending_changes() and self._transaction.failure is None:
-            # An error of this flush must not be blamed on the criteria of the read.
+            # Flush in a separate step. If the query's own autoflush failed, its error would be translated as that of a
+            # read, and be blamed on the criteria.
             await self._transaction.in_session(session.flusher.autoflush_with, ())
         reader = Reader(session, self._model, load, for_update)
         return await _call_translated(self._transaction, self._model.read_footprint, lambda: work(reader))
@@ -281,8 +287,8 @@ class AsyncSessionCalls[M]:
             with session.outdated.keeping_versions():
                 stale = session.session_rows.lock_matching(model, criteria)
                 count = bulk.update_many(session, model, criteria, values, written)
-                # The server may have returned a key in another form than the session's, so refresh all such objects
-                # too.
+                # After `add(Job(id=text))`, the session knows the job by that text, whereas the UPDATE returns a
+                # `UUID`. Such an object cannot be found by the returned keys, so refresh all of them.
                 if written and not model.has_plain_key:
                     held_keys = session.identity_map.keys()
                     written.update(key for key in held_keys if model.may_differ_from_stored(key))
