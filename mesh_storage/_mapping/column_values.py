@@ -46,7 +46,7 @@ def mark_replacements(new: Iterable[Any], deleted: Collection[Any]) -> None:
         state = instance_state(entity)
         mapper: Any = state.mapper
         key = tuple(state.dict.get(name) for name in key_names(mapper.class_))
-        # A `before_flush` listener may have yet to convert the key.
+        # This runs before the `before_flush` listeners, which may have yet to convert an unhashable value in the key.
         if all(isinstance(value, Hashable) for value in key) and mapper.identity_key_from_primary_key(key) in keys:
             for name in (state.dict.keys() & mapper.columns.keys()) - set(renewed_names(mapper.class_)):
                 if getattr(mapper.columns[name], "identity", None) is None:
@@ -91,7 +91,8 @@ def _differs(model: ModelInfo[Any], name: str, value: Any, stored: Any) -> bool:
         return name in model.documents and isinstance(kind, sa.JSON) and not jsonb.same(value, stored)
     if name in model.documents or name not in model.checked_columns:
         return True
-    # CITEXT, or a type that converts to lowercase, has one canonical form for several spellings.
+    # With CITEXT, or a type that converts to lowercase, "Ada" and "ada" have the same canonical form. Comparing those
+    # forms would hide a change of the spelling, so the values count as different.
     stored_class: Any = stored.__class__
     if (
         model.values[name].may_lose_detail
@@ -175,7 +176,8 @@ class WritePreparer[M]:
             names &= attributes.keys()
         else:
             for name in (self.columns.writable & originals_of(state).keys()) - attributes.keys():
-                attributes[name] = None  # A flush fails for an attribute that `del` has removed.
+                # After `del host.name`, the attribute has a history but no value, for which a flush would fail.
+                attributes[name] = None
             names &= originals_of(state).keys()
             if LABELS in names and attributes[LABELS] is None and LABELS in self.columns.ours:
                 attributes[LABELS] = {}
@@ -261,7 +263,8 @@ class WritePreparer[M]:
         columns = self.columns
         # These are written only if the caller has assigned them, and not because the object was read with them.
         skipped = columns.overwritten - assigned
-        # Without a fingerprint, as from another Session, a change leaves no trace.
+        # If another Session has read the object, its JSON values have no fingerprints, and an in-place change leaves no
+        # trace. Such a value may have been changed, so it is not skipped.
         if skipped and self._model.documents:
             skipped -= set(self._model.documents) - get_documents(state).keys()
         skipped |= columns.fixed | set(self._model.keys)
@@ -331,7 +334,9 @@ class WritePreparer[M]:
             return shown
         field = self._model.values[name].field
         if name in self.columns.ours or self._model.counts_versions:
-            # A form's version that is one higher cannot be told from `+= 1`, which would match another writer's.
+            # The caller may have written `node.version += 1`. If another writer has just stored that version, the
+            # comparison would succeed and hide the conflict. A form's version that is one higher looks the same, so
+            # both are refused.
             if validation.integer(field, shown, 0, 2**63 - 1) - 1 == read:
                 raise InvalidInputError(
                     f"{field} was increased by one, but the write assigns it; call flag_modified on a column to force "

@@ -121,7 +121,8 @@ def _find_rejected_by_server(
         matches = _match_key(model, rows, names, key[2], ignore_case="(" in key[1])
     if len(matches) == 1 or not isinstance(error, AlreadyExistsError):
         return next(iter(matches), None)
-    # The first object with a key may be acceptable, but the second never is, unless the index is partial.
+    # If two objects have the duplicate key, the first may be acceptable, but the second never is. That does not hold
+    # for a partial index, which may not cover both.
     columns = find_constraint_columns(table, constraint)
     if not columns or not by_column.keys() >= set(columns) or _is_partial(model, constraint):
         return None
@@ -143,7 +144,7 @@ def _match_key(
     model: ModelInfo[Any], rows: list[dict[str, Any]], names: list[str], shown: str, *, ignore_case: bool = False
 ) -> list[int]:
     """Return the positions of the rows whose values for these attributes are those that the server has shown."""
-    # The server shows NULL and the text "null" alike.
+    # The server prints NULL and the text "null" alike. If any object has that text, a None must not match it.
     has_text_null = any(_render(model, name, row.get(name)) == "null" for row in rows for name in names)
     null = "" if has_text_null else "null"
     matches: list[int] = []
@@ -160,7 +161,8 @@ def _match_row(
     """Return the position of the row whose values all occur in the rejected row. Their order there is unknown."""
     nulls = [name for name, column in model.columns.items() if column.name == null_column]
     overwritten = preparer_of(model).columns.overwritten
-    # Comparing a value that the server shows differently would rule out the rejected object, and leave another one.
+    # Compare only the values that the server prints as they were sent. A padded CHAR, for example, would rule out the
+    # rejected object, and might leave another one as the only match.
     names = [
         name
         for name, column in model.columns.items()

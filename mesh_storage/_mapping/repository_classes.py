@@ -58,7 +58,8 @@ def describe_repository(given: Any, root: type) -> OwnRepository:
         for name in dir(kind)
         if inspect.getattr_static(kind, name) is not inspect.getattr_static(base, name, None) and name[:2] != "__"
     }
-    # The inherited methods would call such a member instead of their own, and might store or return wrong values.
+    # If the subclass defines a private name that the library's class uses too, such as `_model`, the inherited methods
+    # would get the subclass's member, and might store or return wrong values.
     if taken := [name for name in own if name[0] == "_" and (hasattr(base, name) or name in _INSTANCE_ATTRIBUTES)]:
         raise InvalidInputError(
             f"{kind.__name__}.{min(taken)} has the name of a private member of {base.__name__}; rename it",

@@ -99,7 +99,8 @@ class ListenerTracker:
         reason = self.current().per_caller
         if reason is None or self._are_trusted:
             return True
-        # Two threads can race here, and `setdefault` lets only one of them win.
+        # Two threads may find the same new reason at once. `setdefault` stores the token of only one, which then logs
+        # it.
         if reason not in self._logged and self._logged.setdefault(reason, token := object()) is token:
             logger.warning(
                 "automatic batching and caching are off, because %s could set per-caller state such "

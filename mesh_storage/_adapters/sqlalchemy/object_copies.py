@@ -27,7 +27,9 @@ def copy_objects(states: Iterable[State]) -> dict[State, Any]:
 
     for state, copied in copies.items():
         _copy_attributes(state, instance_state(copied))
-    for state, copied in copies.items():  # A dict or a set reads the columns of its members.
+    # The relationships need a second pass. A collection that is a dict or a set reads the columns of its members for
+    # their keys or hashes, so all copies must have their columns first.
+    for state, copied in copies.items():
         target = instance_state(copied)
         for link in state.mapper.relationships:
             _copy_relationship(state, target, link, convert)
@@ -39,7 +41,8 @@ def copy_objects(states: Iterable[State]) -> dict[State, Any]:
 
 def _copy_attributes(source: State, target: State) -> None:
     mapper = source.mapper
-    # SQLAlchemy builds a composite from its columns when it is read.
+    # The relationships are copied later. A composite needs no copy, because SQLAlchemy builds it from its columns when
+    # it is first read.
     skipped = {source.manager.STATE_ATTR, *mapper.relationships.keys(), *mapper.composites.keys()}
     for name in source.dict.keys() - skipped:
         share_value(source, target, name)

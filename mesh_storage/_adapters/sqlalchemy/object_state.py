@@ -115,7 +115,8 @@ class Snapshot:
 
     def __init__(self, state: _State) -> None:
         self.values = values = state.dict.copy()
-        del values[STATE]  # It is the weak key of this snapshot.
+        # A scope stores this snapshot under a weak reference to the state, which a strong one here would keep alive.
+        del values[STATE]
         self._key = state.key
         self._originals = state.committed_state.copy()
         self._expired = tuple(state.expired_attributes)
@@ -174,7 +175,8 @@ class Snapshot:
         attributes = state.dict
         for name, members in self._members.items():
             collection = attributes[name]
-            if (adapter := getattr(collection, "_sa_adapter", None)) is None:  # An assignment has replaced it.
+            # After `host.disks = [...]`, SQLAlchemy has unlinked the former collection, so the object needs a new one.
+            if (adapter := getattr(collection, "_sa_adapter", None)) is None:
                 del attributes[name]
                 set_committed_value(state.obj(), name, members)
                 continue
@@ -210,7 +212,8 @@ class RelationshipChange:
         self._value = state.dict.get(self._name)
         self._is_query = relationship.lazy in ("dynamic", "write_only")
         self.is_loaded = self._name in state.dict and not self._is_query
-        # A state refers to its object weakly, so the history must stay alive.
+        # The lists below have only states, which refer to their objects weakly. The history keeps those objects alive,
+        # including a removed child that the caller has dropped.
         self._history = get_history(self._entity, self._name, _WITHOUT_LOADING)
         self.added, self.unchanged, self.deleted = (
             [instance_state(item) for item in items or () if item is not None] for items in self._history
@@ -294,7 +297,8 @@ class RelationshipChange:
         """Put another object in the place of a related one, without an event or a history."""
         if not self.is_loaded or former not in self.current:
             return
-        if isinstance(self._value, list):  # The caller may hold this collection.
+        if isinstance(self._value, list):
+            # After `disks = host.disks`, the caller holds this list, so change it in place instead of replacing it.
             members: list[Any] = self._value  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
             position = [instance_state(member) for member in members].index(former)
             list.__setitem__(members, position, other.obj())  # pyright: ignore[reportUnknownMemberType]
