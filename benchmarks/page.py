@@ -123,13 +123,13 @@ def _calls(report: Report) -> str:
         [
             each.workload,
             each.baseline,
-            f"{each.cpu_ours:.1f} / {each.cpu_baseline:.1f}",
+            f"{each.cpu_ours:.1f}",
             f"{each.cpu_ratio:.2f}",
             format_throughput(each),
         ]
         for each in comparisons
     ]
-    head = ["Workload", "Baseline", "CPU µs, mesh_storage / baseline", "CPU ratio", "Throughput ratio"]
+    head = ["Workload", "Baseline", "CPU of mesh_storage, µs", "CPU ratio", "Throughput ratio"]
     return markdown.table(head, rows, text_columns=2)
 
 

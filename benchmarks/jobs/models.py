@@ -9,6 +9,8 @@ from sqlalchemy import ForeignKey
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
+from benchmarks.jobs.service_models import TENANT
+
 
 class Base(DeclarativeBase):
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -78,6 +80,7 @@ _SEEDS = {
     "notes": "(name, size, deleted_at) SELECT 'n' || n, 0, CASE WHEN n % 50 = 0 THEN timestamptz 'epoch' END",
     "assets": "(name, size, kind, ports) SELECT 'n' || n, 0, 'router', 8",
     "profiles": """(name, size, options) SELECT 'n' || n, 0, '{"theme": "dark", "tags": ["a", "b"]}'""",
+    "projects": f"(name, size, tenant) SELECT 'n' || n, 0, '{TENANT}'",
     "mesh_messages": """
         (id, from_node, to_node, content, queued) SELECT 'm' || n, 'api', 'gw', '{"action": "reboot", "delay": 5}', true
     """,

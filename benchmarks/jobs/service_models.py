@@ -19,6 +19,9 @@ from sqlalchemy.orm import (
     with_loader_criteria,
 )
 
+from mesh_storage import models
+
+TENANT = "red"
 _STAMP = datetime(2026, 1, 1, tzinfo=UTC)
 
 
@@ -131,6 +134,12 @@ class Profile(_Simple, ServiceBase):
     __tablename__ = "profiles"
 
     options: Mapped[dict[str, Any]] = mapped_column(MutableDict.as_mutable(JSONB()))
+
+
+class Project(_Simple, ServiceBase):
+    __tablename__ = "projects"
+
+    tenant: Mapped[str] = models.tenant_column()
 
 
 class SoftDeletingSession(Session):

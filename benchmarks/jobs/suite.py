@@ -10,7 +10,20 @@ import psycopg
 from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from benchmarks.jobs import aio, bulk, direct, features, holding, messages, own_methods, single, startup, tracers, web
+from benchmarks.jobs import (
+    aio,
+    bulk,
+    direct,
+    features,
+    holding,
+    messages,
+    own_methods,
+    single,
+    startup,
+    tenants,
+    tracers,
+    web,
+)
 from benchmarks.jobs.job import Job, add_driver, open_clients
 from benchmarks.jobs.measurement import Meter
 from benchmarks.jobs.models import Base
@@ -43,6 +56,7 @@ def open_suite() -> Generator[tuple[list[Job], tracers.IsolatingMeter]]:
         clients = stack.enter_context(open_clients(url))
         auditing = stack.enter_context(open_clients(url, AuditingSession))
         soft_deleting = stack.enter_context(open_clients(url, SoftDeletingSession))
+        isolated = stack.enter_context(tenants.open_tenant_clients(url))
 
         async_engine = create_async_engine(add_driver(url))
         stack.callback(lambda: runner.run(async_engine.dispose()))
@@ -59,6 +73,7 @@ def open_suite() -> Generator[tuple[list[Job], tracers.IsolatingMeter]]:
             *own_methods.list_jobs(clients),
             *messages.list_jobs(clients),
             *features.list_jobs(clients, auditing=auditing, soft_deleting=soft_deleting),
+            *tenants.list_jobs(isolated),
             *tracers.list_jobs(clients),
             *startup.list_jobs(server, url, folder),
         ]

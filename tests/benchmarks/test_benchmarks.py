@@ -141,8 +141,8 @@ def test_page_command_merges_a_partial_run(page_copy, tmp_path):
         page.main(arguments)
 
 
-def test_all_recorded_results_describe_the_version_that_the_performance_page_names():
-    text = (ROOT / "docs/performance.md").read_text()
+def test_all_recorded_results_describe_the_version_that_the_readme_names():
+    text = readme.README.read_text().partition("## Speed")[2].partition("<!-- end -->")[0]
     named = set(re.findall(r"\b\d+\.\d+\.\d+(?:\.dev\d+)?\b", text))
     version = Report.from_json(page.RESULTS.read_text()).version
     assert named == {version, findings.load_version()}
