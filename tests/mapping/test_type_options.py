@@ -152,7 +152,7 @@ def test_option_matches_plain_session(storage, kind, options, values, use, reque
     if kind is pg.HSTORE and not storage.run(lambda uow: uow.session.scalar(sa.text(HAS_HSTORE))):
         pytest.skip("this server lacks the extension; that of make test-matrix has it")
     if kind is pg.HSTORE and use == "array":
-        request.applymarker(pytest.mark.xfail(raises=ValueError, reason="see docs/reference/data-layer-limits.md"))
+        request.applymarker(pytest.mark.xfail(raises=ValueError, reason="see docs/model-guarantees.md#statements"))
     assert run(by_session=False) == run(by_session=True)
 
 
