@@ -84,7 +84,7 @@ class Plan:
     notify: bool = True
     """Whether the service keeps the default of the setting `notify`, instead of turning it off."""
     cache_tokens: bool = False
-    """Whether tokens are cached, as in docs/scale-out.md."""
+    """Whether tokens are cached, as in docs/citus.md."""
     statistics: bool = True
     """Whether the metrics include the server's statistics, which only the first process of a cluster collects."""
     tick: float = 0

@@ -37,7 +37,7 @@ class Authenticator:
 
 
 class CachingAuthenticator(Authenticator):
-    """The cache of docs/scale-out.md, which reads its tokens again in bulk."""
+    """The cache of docs/citus.md, which reads its tokens again in bulk."""
 
     def __init__(self, storage: AsyncMeshStorage) -> None:
         super().__init__(storage)

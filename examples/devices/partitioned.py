@@ -1,4 +1,4 @@
-"""Extend push.py for Citus: tell each device its partition, and cache the tokens. See docs/scale-out.md.
+"""Extend push.py for Citus: tell each device its partition, and cache the tokens. See docs/citus.md.
 
 A lookup for every request would saturate the coordinator long before the workers. A new token works at once. A revoked
 one is usually refused within 30 s, and always within 60 s. An open socket ends within 120 s. Until then, the holder of

@@ -205,7 +205,7 @@ def describe_distributed_schema(namespace: str) -> str:
     return (
         f"Citus distributes the schema {namespace}, which mesh_storage does not support, because the workers lack its "
         f"sequences. Run SELECT citus_schema_undistribute({literals(quoted(namespace))}), and use mesh-storage "
-        "distribute instead (see docs/scale-out.md)"
+        "distribute instead (see docs/citus.md)"
     )
 
 

@@ -1,4 +1,4 @@
-"""The Citus recipe of docs/scale-out.md, and the schema-based sharding that it replaces."""
+"""The Citus recipe of docs/citus.md, and the schema-based sharding that it replaces."""
 
 import asyncio
 import itertools
@@ -51,7 +51,7 @@ _NGINX_CONF = """
 
 
 def find_block(start):
-    (block,) = [block for block in BLOCKS if block.document == "scale-out.md" and block.text.startswith(start)]
+    (block,) = [block for block in BLOCKS if block.document == "citus.md" and block.text.startswith(start)]
     return block
 
 

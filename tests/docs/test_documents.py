@@ -27,6 +27,8 @@ STATUS = re.compile(r"""["'`](STATUS_[A-Z_]+)["'`]""")
 FENCE = re.compile(r"^```(\w+)([^\n]*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 MEASURES = re.compile(r"python -m benchmarks ")
 """Matches the documented commands that tests/benchmarks/test_benchmarks.py runs."""
+USES_EACH = re.compile(r"^sh each\.sh ", re.MULTILINE)
+"""Matches the documented commands that tests/examples/test_scale_out.py runs."""
 VARYING = {
     "<id>": re.compile(r"(?<![0-9A-Z])[0-9A-HJKMNP-TV-Z]{26}\b"),
     "<time>": re.compile(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?"),
@@ -101,10 +103,10 @@ def test_output_comparison_ignores_only_ids_and_times() -> None:
 
 WALKTHROUGHS = {
     "asgi-servers.md",
+    "citus.md",
     "existing-application.md",
     "guide.md",
     "long-polling.md",
-    "scale-out.md",
     "tenants.md",
     "websockets.md",
 }
@@ -236,7 +238,11 @@ def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None
 
 @pytest.mark.heavy
 @pytest.mark.guarantee(name="manual")
-@pytest.mark.parametrize("block", [each for each in running("console") if not MEASURES.match(each.text)], ids=str)
+@pytest.mark.parametrize(
+    "block",
+    [block for block in running("console") if not MEASURES.match(block.text) and not USES_EACH.search(block.text)],
+    ids=str,
+)
 def test_documented_shell_commands_succeed(block: Block, mesh_storage_url: str, tmp_path: Path) -> None:
     if "\njq " in block.text and not shutil.which("jq"):
         pytest.skip("the example needs jq")

@@ -14,7 +14,7 @@ from tests.docs.test_documents import BLOCKS
 from tests.support.processes import eventually
 
 OPERATOR = {"authorization": "Bearer change-me"}
-_PAGES = ("long-polling.md", "websockets.md", "asgi-servers.md", "scale-out.md")
+_PAGES = ("long-polling.md", "websockets.md", "asgi-servers.md", "citus.md")
 _SERVER_OPTIONS = {
     "uvicorn": "--host 127.0.0.1 --port {}",
     "granian": "--host 127.0.0.1 --port {}",

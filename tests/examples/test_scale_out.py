@@ -1,4 +1,4 @@
-"""The parts of docs/scale-out.md that need no cluster. tests/citus/test_scale_out.py runs the whole Citus recipe."""
+"""The examples of docs/citus.md and docs/scaling.md that need no cluster. tests/citus/ runs the whole Citus recipe."""
 
 import shutil
 
@@ -6,14 +6,15 @@ import pytest
 
 from mesh_storage import partition
 from tests.docs.conftest import ROOT, run
-from tests.docs.test_documents import RUNNABLE
+from tests.docs.test_documents import RUNNABLE, USES_EACH
 from tests.examples.documented_services import OPERATOR, enroll, save_programs, serving
 from tests.support.processes import eventually
 
 pytestmark = pytest.mark.heavy
 
 
-FIRST, *_, LOOPS = [block for block in RUNNABLE if block.document == "scale-out.md"]
+(FIRST,) = [block for block in RUNNABLE if block.document == "citus.md" and block.language == "python"]
+(LOOPS,) = [block for block in RUNNABLE if USES_EACH.search(block.text)]
 
 
 @pytest.mark.guarantee(name="manual")
