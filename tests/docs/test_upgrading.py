@@ -110,7 +110,9 @@ storage.close()
 
 @pytest.mark.heavy
 def test_resent_copy_belongs_to_the_selected_tenant(tmp_path):
-    setup = (DOCS / "tenants.md").read_text().split("```python\n")[1].partition("```")[0]
+    # Users of these notes select their tenant with a listener, which the manual of 0.12 sets up in one program.
+    extract_commit("a06e1af3", tmp_path, "docs/tenants.md")
+    setup = (tmp_path / "docs/tenants.md").read_text().split("```python\n")[1].partition("```")[0]
     section = read_older_notes().split("### Messages whose work was lost\n")[1]
     resend = section.split("```python no-run\n")[1].partition("```")[0]
     command = [sys.executable, "-c", setup + RESEND_FOR_EACH_TENANT, resend]
