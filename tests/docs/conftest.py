@@ -1,6 +1,7 @@
 """Shared helpers for the documentation tests."""
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -28,6 +29,16 @@ def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> tuple[int
         timeout=120,
     )
     return done.returncode, done.stdout
+
+
+def write_project(directory: Path) -> None:
+    """Write the model and the `env.py` of the manual's first pages into a directory, after `alembic init`."""
+    pages = "".join((DOCS / page).read_text() for page in ("application-models.md", "deploying.md"))
+    (directory / "app").mkdir()
+    (directory / "app/__init__.py").touch()
+    for name in ("app/models.py", "migrations/env.py"):
+        (contents,) = re.findall(rf"^# {name}\n(.*?)^```", pages, re.MULTILINE | re.DOTALL)
+        (directory / name).write_text(contents)
 
 
 @cache

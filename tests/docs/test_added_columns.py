@@ -8,7 +8,7 @@ from tests.docs.test_documents import parse_blocks, section
 
 @pytest.mark.heavy
 def test_added_column_gets_the_documented_migration(mesh_storage_url, tmp_path):
-    commands, migration, program = parse_blocks("", section("application-models.md", "Add columns to nodes"))
+    commands, migration, program = parse_blocks("", section("schema.md", "Add columns to nodes"))
     status, said = run("bash", "-euc", commands.text, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
     assert status == 0, said
 

@@ -44,7 +44,8 @@ class Block(NamedTuple):
 
     Options after the language control how the block runs. `no-run` skips the block. `checkout` runs it in the project
     directory, which has the Alembic configuration, instead of an empty directory. `continued` runs a Python block in
-    the same program as the previous Python block of its page. `recipe` leaves it to test_recipes.py.
+    the same program as the previous Python block of its page. `recipe` leaves it to test_recipes.py, and `project` to
+    test_first_pages.py.
 
     A `text` block that follows with only blank lines in between is the block's expected `output`. For a subprocess,
     that includes standard error.
@@ -114,7 +115,9 @@ WALKTHROUGHS = {
 CHANGES_PROCESS = re.compile(r"^class \w+\((Base|Node)\)", re.MULTILINE)
 """Matches the examples that need a subprocess, because their model would stay registered."""
 END_OF_BLOCK = "--- end of block ---"
-RUNNABLE = [block for block in BLOCKS if block.language != "text" and not {"no-run", "recipe"} & {*block.options}]
+RUNNABLE = [
+    block for block in BLOCKS if block.language != "text" and not {"no-run", "recipe", "project"} & {*block.options}
+]
 
 
 def running(language: str) -> list[Block]:
@@ -259,7 +262,7 @@ def test_documented_shell_commands_succeed(block: Block, mesh_storage_url: str, 
 def test_doc_code_blocks_use_only_known_languages_and_options() -> None:
     for block in BLOCKS:
         assert block.language in {"python", "console", "text"}, block
-        assert set(block.options) <= {"no-run", "checkout", "continued", "recipe"}, block
+        assert set(block.options) <= {"no-run", "checkout", "continued", "recipe", "project"}, block
     fences = [line for path in DOCUMENTS for line in path.read_text().splitlines() if line.lstrip().startswith("```")]
     assert len(fences) == 2 * len(BLOCKS)
 

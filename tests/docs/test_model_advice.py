@@ -13,7 +13,6 @@ from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
 from sqlalchemy.orm.attributes import flag_modified
 
 from mesh_storage import (
-    ConflictError,
     InvalidInputError,
     LogEntry,
     Mesh,
@@ -24,7 +23,6 @@ from mesh_storage import (
     Route,
 )
 from tests.docs.conftest import run
-from tests.docs.test_documents import BLOCKS
 from tests.support.helpers import ids, message, node
 
 
@@ -50,18 +48,6 @@ def accounts(storage, define):
     model = define("accounts", balance=mapped_column(sa.Integer))
     storage.repository(model).add(model(id=1, balance=100))
     return model
-
-
-def test_example_model_detects_a_concurrent_change(storage):
-    example = next(block.text for block in BLOCKS if block.document == "application-models.md")
-    names = {"shared": storage, "__name__": __name__}
-    exec(example.replace('MeshStorage.open("memory:")', "shared"), names)  # noqa: S102
-    hosts = names["hosts"]
-    first, second = hosts.first(), hosts.first()
-    first.room, second.room = "lab", "hall"
-    hosts.update(first)
-    with pytest.raises(ConflictError):
-        hosts.update(second)
 
 
 def test_later_writer_wins_without_a_version_column(storage, accounts):

@@ -105,7 +105,7 @@ def test_deployment_gives_service_role_healthy_database(provider, pooled):
 
 
 @pytest.mark.heavy
-def test_tutorial_prints_documented_output(provider, tmp_path, monkeypatch, capsys):
+def test_tutorial_prints_documented_output(provider, tmp_path, monkeypatch):
     """Follow the tutorial as the administrator, whose default privileges would open the tables to a data API."""
     provider.create_database("tutorial")
     url = command_url(provider, provider.admin, "tutorial")
@@ -113,13 +113,10 @@ def test_tutorial_prints_documented_output(provider, tmp_path, monkeypatch, caps
     status, output = run("bash", "-euc", deployment.text.replace("embedded:data", url), cwd=tmp_path)
     assert status == 0, output
     assert {table for _, table in rows(url, OPEN_TO_API)} <= {"rollouts"}  # The application closes its own tables.
-    monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("MESH_STORAGE_URL", command_url(provider, provider.admin, "tutorial", pooled=True))
     monkeypatch.setenv("MESH_STORAGE_TRANSACTION_POOLING", str(provider.has_pooler))
-    capsys.readouterr()
-    for step in steps:
-        runpy.run_path(save_program(step, tmp_path))
-        assert capsys.readouterr().out == step.output
+    for step in steps:  # In this process, the tutorial's model would stay registered on the library's Base.
+        assert run("python", save_program(step, tmp_path), cwd=tmp_path) == (0, step.output)
     service = runpy.run_path(save_program(web, tmp_path))
     with service["storage"]:
         assert service["nodes"](search="3") == {"nodes": ["gw-3"], "next": None}

@@ -20,6 +20,7 @@ import pytest
 from mesh_storage import schema
 from mesh_storage.backup import client_tools
 from mesh_storage.testing import Databases
+from tests.docs.conftest import write_project
 from tests.support.schema_helpers import acting_as, new_role, rows
 
 pytestmark = pytest.mark.heavy
@@ -135,14 +136,6 @@ def test_alembic_finds_migrations_in_installed_package(installed: Installed, url
     assert revision(url, "alembic_version") == "0009"  # The first release reads the revision from this table.
 
 
-def documented_file(name: str) -> str:
-    """Return the contents that docs/deploying.md writes to a file."""
-    (contents,) = re.findall(
-        rf"cat > {name} <<'END'\n(.*?)^END", (ROOT / "docs/deploying.md").read_text(), re.DOTALL | re.MULTILINE
-    )
-    return str(contents)
-
-
 def assert_opens(installed: Installed, url: str) -> None:
     installed.run("python", "-c", "import mesh_storage; mesh_storage.MeshStorage.open().close()", url=url)
 
@@ -162,8 +155,7 @@ def with_tables(
     """Return the documented application, whose table has a foreign key to a library table."""
     application = replace(installed, work=tmp_path_factory.mktemp("application"))
     application.alembic("init", "migrations")
-    for name in ("alerts.py", "migrations/env.py"):
-        (application.work / name).write_text(documented_file(name))
+    write_project(application.work)
     with mesh_storage_databases.fresh(with_schema=False) as url:
         application.alembic("upgrade", "head", url=url)
         assert revision(url) == schema.head()

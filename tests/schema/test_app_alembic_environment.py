@@ -20,14 +20,12 @@ from mesh_storage import ConfigurationError, ConflictError, MeshStorage, Node, S
 from mesh_storage.models import Base, table_names
 from mesh_storage.schema import table_lookup
 from mesh_storage.testing import Databases, NodeFactory
+from tests.docs.conftest import write_project
 from tests.schema import legacy
 from tests.support.platforms import IS_POSIX
 from tests.support.processes import ROOT
 from tests.support.schema_helpers import check, downgrade, execute, new_role, rows, run_alembic, server
 
-# The example from docs/deploying.md, which creates the application's environment.
-DOCUMENT = (ROOT / "docs" / "deploying.md").read_text()
-EXAMPLE = re.search(r"^```console\n(alembic init migrations.*?)^```", DOCUMENT, re.MULTILINE | re.DOTALL)
 OPERATORS = """
 class Operator(Base):
     __tablename__ = "operators"
@@ -42,7 +40,7 @@ CONFTEST = re.search(
 TEST = """
 from sqlalchemy import inspect
 
-from alerts import Operator
+from app.models import Operator
 
 
 def test_operators(mesh_storage):
@@ -71,7 +69,7 @@ import os
 import sqlalchemy
 from alembic import context
 
-import alerts
+from app.models import Base
 from mesh_storage import schema
 
 
@@ -82,7 +80,7 @@ def include_object(item, name, kind, reflected, compare_to):
 url = sqlalchemy.make_url(os.environ["MESH_STORAGE_URL"]).set(drivername="postgresql+psycopg")
 with sqlalchemy.create_engine(url).connect() as connection:
     context.configure(
-        connection=connection, target_metadata=alerts.Base.metadata, include_object=include_object
+        connection=connection, target_metadata=Base.metadata, include_object=include_object
     )
     with context.begin_transaction():
         context.run_migrations()
@@ -114,13 +112,11 @@ def service(mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPath
 
     The first adds a standalone table. The second adds the documented table, which references a library table.
     """
-    assert EXAMPLE is not None
     made = tmp_path_factory.mktemp("service")
-    files, _, commands = EXAMPLE[1].partition("alembic upgrade head\n")
-    assert commands.count("alembic") == 3
     with mesh_storage_databases.fresh() as url:
-        run(made, url, files)
-        models = made / "alerts.py"
+        run(made, url, "alembic init migrations")
+        write_project(made)
+        models = made / "app/models.py"
         whole = models.read_text()
         models.write_text(whole[: whole.index("class Alert")] + OPERATORS)
         run(made, url, "alembic revision --autogenerate --rev-id 0001 -m operators && alembic upgrade head")
@@ -155,7 +151,8 @@ def test_application_and_library_migrations_can_run_in_any_order(url: str, servi
         with storage.begin() as uow:
             node = NodeFactory.create(uow=uow)
             uow.session.execute(
-                sqlalchemy.text("INSERT INTO alerts (node_id, text) VALUES (:node, 'hot')"), {"node": node.id}
+                sqlalchemy.text("INSERT INTO alerts (node_id, text, version) VALUES (:node, 'hot', 1)"),
+                {"node": node.id},
             )
         with storage.begin() as uow:
             uow.nodes.delete(node.id)
