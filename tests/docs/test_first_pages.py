@@ -53,22 +53,20 @@ def follow(step: Block, project: Path) -> str:
 
 
 @pytest.mark.heavy
+@pytest.mark.timeout(400)  # Most steps start a PostgreSQL server.
 @pytest.mark.guarantee(name="manual")
 def test_first_pages_lead_to_a_passing_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MESH_STORAGE_URL", raising=False)
+    (tmp_path / "test_versions.py").write_text(CONCURRENT_CHANGE)  # The reader's run of pytest also collects this.
     said = ""
     for step in STEPS:
         said = follow(step, tmp_path)
         check_output(step, said)
-    assert "1 passed" in said
+    assert "2 passed" in said
 
     (layout,) = [block for block in BLOCKS if block.document == "deploying.md" and block.text.startswith(".env")]
     for line in layout.text.splitlines():
         assert (tmp_path / line.split()[0]).exists(), line
-
-    (tmp_path / "tests/test_versions.py").write_text(CONCURRENT_CHANGE)
-    status, said = run("pytest", "tests/test_versions.py", cwd=tmp_path)
-    assert status == 0, said
 
 
 def test_project_blocks_are_only_on_the_first_pages() -> None:
