@@ -263,6 +263,18 @@ def test_span_of_a_tracer_ends_while_the_next_statement_still_runs(storage, raw)
     assert calls == [2]
 
 
+@pytest.mark.parametrize("event", ["before_cursor_execute", "after_cursor_execute"])
+def test_commit_translates_the_exception_of_a_statement_listener(storage, event):
+    def refuse(_connection, _cursor, statement, *_):
+        if statement.startswith("INSERT INTO parts"):
+            raise TakenError
+
+    with listening(event, refuse), pytest.raises(MeshStorageError) as caught, storage.begin() as uow:
+        run_on(uow.session, lambda session: session.add(Part()))
+    assert isinstance(caught.value.__cause__, TakenError)
+    assert storage.repository(Part).count() == 0
+
+
 def test_listener_of_the_connection_class_sees_a_flush(mesh_storage_url):
     seen = []
 

@@ -288,7 +288,7 @@ class Update(RowStatement):
         conditions = self._build_row_conditions(prefix, compares_version=mapper.version_id_col is not None)
         update = sa.update(self.model.table).where(*conditions).values(values)
         if self.returned:
-            update = update.returning(*(self.model.columns[name] for name in self.returned))
+            update = update.returning(*(self.model.columns[name] for name in self.returned))  # pyright: ignore[reportUnknownVariableType]
         # If the UPDATE sets a foreign key, the server also runs a query that checks it. That query is planned
         # separately, and needs the planner settings whenever that happens.
         has_checks = any(column.foreign_keys for column in values)
