@@ -7,7 +7,10 @@ revision = "0025"
 down_revision = "0024"
 oldest_release = "0014"
 
-EXCEPTIONS = {"ban-drop-constraint": "the same statement recreates the constraint"}
+EXCEPTIONS = {
+    "ban-drop-constraint": "the same statement recreates the constraint",
+    "dropping-foreign-key-constraint": "both tables are already locked, with a lock timeout",
+}
 LOST_BY_DOWNGRADE = {"memberships of nodes in meshes": "SELECT count(*) FROM nodes WHERE mesh_id IS NOT NULL"}
 DOWNGRADE_EXCEPTIONS = {"ban-drop-column": "the previous revision does not assign nodes to meshes"}
 

@@ -9,8 +9,8 @@ from opentelemetry import trace
 from pydantic import SecretStr
 
 from mesh_storage import SerializationError, Settings, UnavailableError, aio
+from mesh_storage._call_modes import declares_iterator
 from mesh_storage.aio import AsyncConsensusLogRepository, AsyncMeshStorage, AsyncUnitOfWork
-from mesh_storage.aio.repositories._instrumented import STREAMS
 from tests.aio.conftest import Run, assert_eventually, put
 from tests.support.helpers import message, occupied_async
 from tests.telemetry.recorder import Recorder
@@ -121,8 +121,6 @@ def test_calls_on_named_raft_group_create_spans(run: Run, mesh_storage_url: str)
 def test_async_repository_methods_are_coroutines_except_known_exceptions() -> None:
     kinds = [getattr(aio, name) for name in aio.__all__ if name.endswith("Repository")]
     methods = [(name, getattr(kind, name)) for kind in kinds for name in dir(kind) if not name.startswith("_")]
-    assert {name for name, method in methods if not inspect.iscoroutinefunction(method)} == STREAMS | {
-        "group",
-        "fallback_reasons",
-        "session",
-    }
+    streams = {name for name, method in methods if declares_iterator(method)}
+    others = {name for name, method in methods if not inspect.iscoroutinefunction(method)}
+    assert others == streams | {"group", "fallback_reasons", "session"}

@@ -19,6 +19,8 @@ from tests.support.platforms import needs_posix
 pytestmark = needs_posix("squawk")
 
 SQUAWK = Path(sys.executable).with_name("squawk")
+UNLIMITED_STATEMENTS = "require-statement-timeout"
+"""Every revision limits its lock waits, but disables the statement timeout, so that a large table can be indexed."""
 SCRIPTS = ScriptDirectory(str(schema.script_location()))
 
 
@@ -38,7 +40,7 @@ def sql(revision: str, direction: str) -> str:
 
 def broken_rules(text: str) -> set[str]:
     process = subprocess.run(
-        [SQUAWK, "--pg-version", "15.0", "--reporter", "json"],
+        [SQUAWK, "--pg-version", "15.0", "--reporter", "json", "--exclude", UNLIMITED_STATEMENTS],
         input=text,
         capture_output=True,
         text=True,

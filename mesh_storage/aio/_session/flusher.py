@@ -241,7 +241,10 @@ class AsyncFlusher:
         try:
             writes = bind()
         except Exception as error:
-            raise report_conversion_error(self._transaction.pool.offline_engine, error) from error
+            wrapped = report_conversion_error(self._transaction.pool.offline_engine, error)
+            if isinstance(error, InvalidInputError):  # The library's own error already names the column and the remedy.
+                raise
+            raise wrapped from error
         if writes:
             call_back(self._send(writes))  # type: ignore[func-returns-value, unused-ignore]
         return writes
