@@ -64,7 +64,7 @@ def locks(run, raw, **_):
         raw.execute("SELECT FROM nodes FOR UPDATE NOWAIT")
 
 
-@checks("`expire_on_commit`")
+@checks("`refresh`, `expire_on_commit`")
 def reads_again(run, uow, node, raw, **_):
     held = uow.session.get(Node, node.id)
     uow.commit()
