@@ -15,7 +15,7 @@ from mesh_storage import StorageTimeoutError, UnavailableError
 from tests.citus.cluster import message, sql, unique
 from tests.direct.test_batching_equivalence import compare
 from tests.support.batches import outcomes, started
-from tests.support.both_apis import opener
+from tests.support.both_apis import opener, unwrapped
 from tests.support.helpers import executed, opened
 from tests.support.processes import eventually
 
@@ -44,6 +44,18 @@ def _only_the_cursor(monkeypatch):
 def wait_for_polls(number):
     with executed() as statements:
         assert eventually(lambda: sum(bool(POLL.search(statement)) for statement in statements) >= number)
+
+
+def test_worker_is_polled_only_while_one_of_its_receivers_is_awaited(cluster, storage):
+    awaited, visited = (cluster.receiver_on(worker) for worker in cluster.workers[:2])
+    poller = unwrapped(storage)._executor.shared.poller
+    with started(storage, [partial(storage.messages.claim, awaited, wait=60)]) as polls:
+        assert storage.messages.claim(visited, wait=0.5) == []
+        assert eventually(lambda: [query.assigned for query in poller._worker_queries.values()] == [{awaited}])
+        for receiver in (visited, awaited):
+            storage.messages.send(message(receiver), delay=0.5)
+        assert len(storage.messages.claim(visited, wait=10)) == 1
+        assert len(polls[0].result()) == 1
 
 
 def test_batched_calls_are_equivalent_to_unbatched_calls(open_storage, cluster, new_cluster, monkeypatch):

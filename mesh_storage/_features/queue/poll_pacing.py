@@ -2,6 +2,9 @@
 
 Without a pause, each command gets its own poll and its own claim, which is fastest while the process has time to spare.
 A busy process needs the pause, because the commands that arrive meanwhile share one poll and one batch of claims.
+
+On Citus, the pause applies at any load. A notification does not tell which worker has the delivery, so a process with
+many waiting receivers would otherwise poll each of its workers for the sends of the whole cluster.
 """
 
 import time
@@ -27,10 +30,14 @@ class PollPacing:
     def __init__(self) -> None:
         self.pause = 0.0
         """The shortest time from one notified poll to the next."""
+        self._is_distributed = False
         self._load = 0.0
         self._poll_s = 0.0
         self._sampled_at = clock.now()
         self._cpu_s = time.process_time()
+
+    def mark_distributed(self) -> None:
+        self._is_distributed = True
 
     def adjust_pause(self, seconds: float, waiters: int) -> None:
         """Adjust the pause after a poll that has taken this long."""
@@ -38,6 +45,8 @@ class PollPacing:
         self._sample_load()
         share = max(0.0, self._load - _IDLE_LOAD) / (_FULL_LOAD - _IDLE_LOAD)
         needed = max(share**2 * INTERVAL_S, (self._poll_s - _QUICK_POLL_S) * _PAUSE_PER_DELAY)
+        if self._is_distributed:
+            needed = INTERVAL_S
         self.pause = min(needed, waiters * _PAUSE_PER_WAITER_S, INTERVAL_S)
 
     def _sample_load(self) -> None:

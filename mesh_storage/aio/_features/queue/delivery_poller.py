@@ -173,6 +173,7 @@ class AsyncDeliveryPoller:
                         self._query.checksums.discard(name)
                     for query in self._worker_queries.values():
                         query.unchecked.pop(name, None)
+                        query.assigned.discard(name)
 
     def mark_claim_finished(self, waiter: AsyncWaitingClaim) -> None:
         """Look for the deliveries that a woken caller has left to those behind it."""
@@ -275,7 +276,7 @@ class AsyncDeliveryPoller:
             self._query.unchecked[self._rotation.pop()] = None
 
     def _assign_to_workers(self, task: object, placement: Placement) -> None:
-        """Pass the unchecked receivers on to their workers' queries, and start the queries that are new."""
+        """Pass the unchecked receivers on to their workers' queries, and keep one query for each such worker."""
         started: dict[int, AsyncDueQuery] = {}
         with self._lock:
             direct = self._workers if self._query.checksums is None else None  # A hint must not pass any listener.
@@ -283,16 +284,26 @@ class AsyncDeliveryPoller:
                 # This is the first poll on Citus, or the shards have changed. Any former queries end by themselves once
                 # they are no longer listed, and the new ones look up every receiver.
                 self._placement = placement
+                self._schedule.mark_distributed()
                 self._worker_queries = {}
                 self._query.unchecked.update(dict.fromkeys(self._waiters))
-            for worker, names in placement.group(self._query.unchecked).items():
+            waiting = [name for name in self._query.unchecked if name in self._waiters]
+            for worker, names in placement.group(waiting).items():
                 if worker not in self._worker_queries:
                     started[worker] = AsyncDueQuery(
                         self._query.pool, self._lock, self._waiters, names[0], direct=direct
                     )
                     self._worker_queries[worker] = started[worker]
                 self._worker_queries[worker].unchecked.update(dict.fromkeys(names))
+                self._worker_queries[worker].assigned.update(names)
             self._query.unchecked.clear()
+            # After a single wait for a node of another partition, the process must not poll that worker forever. A
+            # query that has failed stays, because a caller whose wait has just ended has yet to read its error.
+            self._worker_queries = {
+                worker: query
+                for worker, query in self._worker_queries.items()
+                if query.assigned or query.failure is not None
+            }
         for query in started.values():
             start_detached(partial(self._poll_worker, task, query), partial(self._end_worker_poll, task, query))
 

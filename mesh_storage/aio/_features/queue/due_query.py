@@ -44,7 +44,7 @@ _OPTIONS = TransactionOptions(read_only=True)
 
 
 class AsyncDueQuery:
-    """A repeated query, its position and its latest outcome. `lock` protects `waiting` and `unchecked`."""
+    """A repeated query, its position and its latest outcome. `lock` protects the collections of receivers."""
 
     def __init__(
         self,
@@ -79,6 +79,8 @@ class AsyncDueQuery:
         self._outage = track_long_polls()
         self.unchecked: dict[str, None] = {}
         """The receivers that the next query looks up by name."""
+        self.assigned: set[str] = set()
+        """The waiting receivers whose deliveries are on this query's Citus worker."""
         self.failure: MeshStorageError | None = None
         """A permanent error, or a transient error that has occurred twice in a row."""
         self.succeeded_at = -math.inf

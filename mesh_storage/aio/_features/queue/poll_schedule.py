@@ -64,6 +64,9 @@ class AsyncPollSchedule:
                 self._notified_channels -= channels
                 self.wake_timers(set())
 
+    def mark_distributed(self) -> None:
+        self._pacing.mark_distributed()
+
     def stop_listening(self) -> None:
         if self._notifier is not None:
             self._notifier.forget(self)
