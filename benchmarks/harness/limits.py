@@ -20,6 +20,7 @@ class Margin:
     INSTRUCTIONS = 0.05
     MEAN_CPU = 0.1
     CPU = 0.3
+    JOB_CPU = 0.6
     LATENCY = 0.75
     IDLE = 1.0
 

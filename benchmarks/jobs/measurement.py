@@ -53,7 +53,7 @@ class Result(NamedTuple):
         """Return the CPU ratio, followed by the counts."""
         counts = {"round trips": self.ours.round_trips, "statements": self.ours.statements}
         return [
-            Figure(f"{self.name}: CPU ratio", self.cpu_ratio, Margin.CPU, GOALS.get(self.name)),
+            Figure(f"{self.name}: CPU ratio", self.cpu_ratio, Margin.JOB_CPU, GOALS.get(self.name)),
             *(
                 Figure(f"{self.name}: {unit}", count, Margin.COUNT)
                 for unit, count in counts.items()

@@ -101,8 +101,8 @@ def _recorded(fake_suite):
 @pytest.mark.usefixtures("_recorded")
 def test_page_gets_goals_and_a_mean_without_the_start_up(benchmark_page):
     assert (
-        "| get, edit JSON | 1,000.0 | 1,000.0 | 1.00 | 1.3 | 0.55 | 0.50 | 3 (5) | 4 (4) |\n"
-        "| get | 250.0 | 1,000.0 | 0.25 | 0.325 |  | 0.50 | 3 (5) | 4 (4) |\n"
+        "| get, edit JSON | 1,000.0 | 1,000.0 | 1.00 | 1.6 | 0.55 | 0.50 | 3 (5) | 4 (4) |\n"
+        "| get | 250.0 | 1,000.0 | 0.25 | 0.4 |  | 0.50 | 3 (5) | 4 (4) |\n"
         "| **Geometric mean of these 2 jobs** |  |  | **0.50** | 0.55 |  |  |  |  |\n\n"
     ) in benchmark_page.read_text()
     assert "| start: import |" in benchmark_page.read_text().partition("generated table: start-up")[2]
@@ -112,7 +112,7 @@ def test_page_gets_goals_and_a_mean_without_the_start_up(benchmark_page):
 @pytest.mark.parametrize(
     ("ratio", "counts", "message"),
     [
-        (0.33, {}, "CPU ratio is 0.33, but the limit is 0.325"),
+        (0.41, {}, "CPU ratio is 0.41, but the limit is 0.4"),
         (0.25, {"round_trips": 4}, "round trips is 4, but the limit is 3"),
         (0.25, {"statements": 6}, "statements is 6, but the limit is 5"),
     ],

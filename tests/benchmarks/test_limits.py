@@ -94,8 +94,8 @@ def test_page_states_each_margin():
     [
         ("counts", "cost", "Sync limit", "{Call}: sync instructions / pool", Margin.INSTRUCTIONS),
         ("counts", "cost", "Async limit", "{Call}: async instructions / pool", Margin.INSTRUCTIONS),
-        ("jobs", "jobs", "Limit", "{Job}: CPU ratio", Margin.CPU),
-        ("start-up", "jobs", "Limit", "{Job}: CPU ratio", Margin.CPU),
+        ("jobs", "jobs", "Limit", "{Job}: CPU ratio", Margin.JOB_CPU),
+        ("start-up", "jobs", "Limit", "{Job}: CPU ratio", Margin.JOB_CPU),
     ],
 )
 def test_published_limits_are_the_recorded_figures_plus_their_margin(table, command, column, figure, margin):
