@@ -22,7 +22,7 @@ class CallMode(IntEnum):
 
 
 class CallForm(Enum):
-    """What a direct call does in place of running the method once, in one transaction."""
+    """The behavior of a direct call that does not simply run its method once, in one transaction."""
 
     PAGE_STREAM = auto()
     """Yield the items of one page for each transaction, so that no connection is held between the pages."""

@@ -19,8 +19,6 @@ from tests.support.platforms import needs_posix
 pytestmark = needs_posix("squawk")
 
 SQUAWK = Path(sys.executable).with_name("squawk")
-UNLIMITED_STATEMENTS = "require-statement-timeout"
-"""Every revision limits its lock waits, but disables the statement timeout, so that a large table can be indexed."""
 SCRIPTS = ScriptDirectory(str(schema.script_location()))
 
 
@@ -39,8 +37,10 @@ def sql(revision: str, direction: str) -> str:
 
 
 def broken_rules(text: str) -> set[str]:
+    # Revisions disable the statement timeout on purpose, which squawk rejects. It must still find one that omits it.
+    text = text.replace("statement_timeout TO 0", "statement_timeout TO '1h'")
     process = subprocess.run(
-        [SQUAWK, "--pg-version", "15.0", "--reporter", "json", "--exclude", UNLIMITED_STATEMENTS],
+        [SQUAWK, "--pg-version", "15.0", "--reporter", "json"],
         input=text,
         capture_output=True,
         text=True,

@@ -196,7 +196,7 @@ def take_over(entity: Any, row: Mapping[str, Any], values: Mapping[str, Any]) ->
     state = instance_state(entity)
     unchanged = (row.keys() - values.keys()).intersection(model.documents)
     for name in unchanged:
-        # After `settings = host.settings`, the caller may go on changing that dict in place. The object therefore keeps
+        # After `settings = host.settings`, the caller may keep changing that dict in place. The object therefore keeps
         # its own value as long as it equals the row's.
         if not mutation_tracking.is_own(state, name) or find_differences(model, {name: state.dict[name]}, row):
             state.dict[name] = row[name]

@@ -126,8 +126,8 @@ def delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) 
     try:
         session.flush()
     finally:
-        # The caller may still hold a deleted object, and a rollback makes it persistent again. It must not go on
-        # showing the empty relationships from above.
+        # The caller may still hold a deleted object, and a rollback makes it persistent again. It must not still
+        # show the empty relationships from above.
         for attributes, name, value in emptied:
             if attributes.pop(name, _UNLOADED) is not _UNLOADED and value is not _UNLOADED:
                 attributes[name] = value

@@ -209,7 +209,7 @@ class _SeenObjects:
         if state in self._outdated.relationships:
             self._unloaded.unload(pair for pair in list_loaded([state]) if self._filters.may_load(pair[1]))
         # A query does not replace the value of a `with_expression` attribute that an object already has. An outdated
-        # object would go on showing the result from before the commit, so take that value away too.
+        # object would still show the result from before the commit, so take that value away too.
         if self._has_expressions and state in self._outdated.columns:
             names = {column.key for column in state.mapper.column_attrs if is_query_expression(column)}
             self._expressions += [(state.dict, name, state.dict.pop(name)) for name in names & state.dict.keys()]
